@@ -33,12 +33,13 @@ from concoord_ray.rsm.methods import OPERATORS, method_help, signature_of
 
 T = TypeVar("T")
 P = ParamSpec("P")
-#: A plain number: the & of an IntFlag takes half a microsecond.
-_READONLY = int(MethodFlag.READONLY)
 R = TypeVar("R")
 
+#: A plain number: the & of an IntFlag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+
 #: Calls that must be watched after ``.remote()`` has returned: they may wait, acquire or release something.
-_WATCHED = MethodFlag.PARKS | MethodFlag.TAKES | MethodFlag.GIVES_BACK
+_WATCHED = int(MethodFlag.PARKS | MethodFlag.TAKES | MethodFlag.GIVES_BACK)
 #: Larger results are put into an ObjectRef on a separate thread.
 _LARGE_BYTES = 1 << 20
 #: The attributes of a handle itself.
@@ -62,20 +63,22 @@ class Method(Generic[P, R]):
     ``inspect.signature`` describe the method of the object's class, also in processes without that class.
     """
 
-    __slots__ = ("_flags", "_handle", "_name", "_owner", "_timeout_s")
+    __slots__ = ("_flags", "_handle", "_is_readonly", "_name", "_object_id", "_owner", "_timeout_s")
     __doc__ = _Doc(__doc__)
 
     def __init__(
         self,
         handle: Handle[Any],
         name: str,
-        flags: MethodFlag,
+        flags: int,
         timeout_s: float | None = None,
         owner: str | None = None,
     ) -> None:
         self._handle = handle
+        self._object_id = handle.concoord_reference()[1]
         self._name = name
         self._flags = flags
+        self._is_readonly = flags & _READONLY != 0
         self._timeout_s = timeout_s
         #: The owner of its calls; None for the thread or task that makes the call.
         self._owner = owner
@@ -126,7 +129,8 @@ class Method(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
-        args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
+        if args or kwargs:
+            args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_attachment().client
         command = self._command(client, args, kwargs)
         result: R = client.call(command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags)
@@ -228,14 +232,10 @@ class Method(Generic[P, R]):
         )
         ref: ray.ObjectRef[R] = attachment.gateway.call.remote(encode_message(gateway_call), *values)
         if not self._is_readonly:
-            WATCHER.watch(ref, attachment.client, entry, flags, self._timeout_s, values, lifelines)
+            WATCHER.watch(ref, attachment.client, entry, MethodFlag(flags), self._timeout_s, values, lifelines)
         elif lifelines:
             WATCHER.hold(ref, attachment.client, lifelines)
         return ref
-
-    @property
-    def _is_readonly(self) -> bool:
-        return int(self._flags) & _READONLY != 0
 
     def _command(
         self,
@@ -252,7 +252,7 @@ class Method(Generic[P, R]):
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.used_by_task(owner.partition(IN_TASK)[2])
-        return Call(self._handle.concoord_reference()[1], self._name, owner, encode_arguments(args, kwargs, used))
+        return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
 
 
 class _GivingBack(Method[P, R]):
@@ -266,7 +266,7 @@ class _GivingBack(Method[P, R]):
         try:
             values = resolved(args, kwargs)
             client = self._handle.concoord_attachment().client
-            call = BlockingCall(self._command(client, *values), readonly=False, flags=self._flags)
+            call = BlockingCall(self._command(client, *values), False, self._flags)
             result: R = client.give_back(call, self._timeout_s)
             return result
         except BaseException:
@@ -297,7 +297,7 @@ class _GivingBack(Method[P, R]):
 
 
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
-    return (_GivingBack if flags & MethodFlag.GIVES_BACK else Method)(handle, name, MethodFlag(flags))
+    return (_GivingBack if flags & MethodFlag.GIVES_BACK else Method)(handle, name, flags)
 
 
 class Handle(ObjectManager, Reference, Generic[T]):
@@ -389,7 +389,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         client, owner = self.concoord_attachment().client, current_owner()
 
         def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-            return Method(self, method, MethodFlag.PLAIN, owner=owner)._command(client, args, kwargs)
+            return Method(self, method, 0, owner=owner)._command(client, args, kwargs)
 
         return client, make
 

@@ -40,14 +40,14 @@ class Node:
 
     def execute(self, now_s: float) -> None:
         replica, service = self.service.replica, self.service
-        self._undone += [(slot, value) for slot, value in replica.outputs.decisions]
+        self._undone += [(decided.slot, decided.value) for decided in replica.outputs.decisions]
         replica.outputs.decisions = []
         if self.is_stuck:
             return
         if service.state.install is not None:
             self.executor.restore(service.state.install)
             service.state.install = None
-        reads, service.reads = service.reads, []
+        reads, service.readings.ready = service.readings.ready, []
         for slot, value in self._undone:
             self.executor.apply(slot, value)
         self._undone = []
@@ -55,7 +55,7 @@ class Node:
         if service.state.wants_snapshot or service.state.wants_trial:
             self._take_snapshot(now_s)
         for reading in reads:
-            service.answer(self.executor.read(*reading) or reading)
+            service.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
 
     def _take_snapshot(self, now_s: float) -> None:
         executor, state = self.executor, self.service.state
@@ -208,7 +208,7 @@ class Cluster:
             service = node.service
             service.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             node.execute(self.now_s)
-            moved |= service.wants_flush
+            moved |= service.wants_flush()
             taken = service.replica.outputs.take()
             assert not taken.decisions
             for send in taken.send:

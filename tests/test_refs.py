@@ -66,7 +66,7 @@ def test_an_interrupt_while_waiting_for_room_loses_no_call(monkeypatch: pytest.M
     for _ in range(2):
         watcher._await_some(0.0)
     assert sorted(client.acknowledged) == list(range(CALLS))
-    assert client.travelling.plain.is_empty
+    assert client.travelling.is_empty
 
 
 def test_is_unseen_knows_each_error_of_a_cancelled_or_lost_call() -> None:

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import msgspec
 
-from concoord_ray.client.calls import Cancellation, Fate, Holding, PendingCall, is_refused_as, unpack
+from concoord_ray.client.calls import TAKEN, Cancellation, Fate, Holding, PendingCall, is_refused_as, unpack
 from concoord_ray.client.gateway import ORDER_WAIT_S, start_time
 from concoord_ray.client.leader_client import LeaderClient, unconfirmed
 from concoord_ray.client.session import ClientSession, Ending, Failed
@@ -36,6 +36,7 @@ from concoord_ray.roles.node import FailStop
 from concoord_ray.roles.wire import LeaseOver, Watch
 from concoord_ray.rsm.command import (
     OWN,
+    REFUSED,
     Cancel,
     CloseSession,
     Command,
@@ -114,9 +115,16 @@ class Cancellations:
         self._owner.begin(Cancellation(Cancel(entry.seq, timed_out), ended))
 
     def await_taker(self, call: PendingCall) -> None:
-        """Delay the acknowledgement of a call that has ended until its caller has the result."""
+        """Delay the acknowledgement of a call that has ended until its caller has the result. Any thread."""
         if call.entry is not None:
             self._untaken[call.entry.session, call.entry.seq] = call
+
+    def is_taken(self, call: PendingCall) -> bool:
+        """Return, once, whether a call that awaits its taker may be acknowledged now. Any thread."""
+        entry = call.entry
+        if entry is None or call.fate is not TAKEN:
+            return False
+        return self._untaken.pop((entry.session, entry.seq), None) is not None
 
     def begin_untaken(self, call: PendingCall) -> None:
         """Cancel a call that has ended and whose result nobody takes, if that may be a grant."""
@@ -125,8 +133,8 @@ class Cancellations:
 
     def taken(self) -> list[Entry]:
         """Return the entries whose results were taken since the last look. Polled, since it is not urgent."""
-        taken = [key for key, call in self._untaken.items() if call.is_settled]
-        return [entry for key in taken if (entry := self._untaken.pop(key).entry) is not None]
+        taken = [self._untaken.pop(key, None) for key, call in self._untaken.copy().items() if call.is_settled]
+        return [call.entry for call in taken if call is not None and call.entry is not None]
 
     def begin_after(self, entry: Entry, timeout_s: float) -> None:
         """Cancel an entry that goes through a gateway, unless its caller has seen its end within ``timeout_s``."""
@@ -207,6 +215,9 @@ class Caller(LeaderClient):
         #: Time of the next session request for these calls.
         self._open_again_at_s = 0.0
         self._cancellations = Cancellations(self, self.node.fail_stop)
+        #: The last call over the fast path that may have been granted something. The next call acknowledges it, so that
+        #: acknowledgements leave no gaps; else the next tick does.
+        self._last_grant: PendingCall | None = None
         #: Calls whose own timeout is over, and until when their cancellation may end them, the earliest first.
         self._timed_out: dict[PendingCall, float] = {}
         #: Not empty if the session has expired and no call has failed for it yet. The next one does, and is not
@@ -400,10 +411,6 @@ class Caller(LeaderClient):
             if may_acknowledge and self._session is not None and self._session.id == entry.session:
                 self._session.acknowledge(entry.seq, now_s)
 
-    def await_taker(self, call: PendingCall) -> None:
-        """Delay the acknowledgement of a call until its caller has the result, which may be a grant."""
-        self._cancellations.await_taker(call)
-
     def is_led_by(self, replica: Member) -> bool:
         """Return whether this replica leads, as far as this process has heard. Callable from any thread."""
         return self.requests.leader == replica.index and self._replicas.get(replica.index) == replica
@@ -462,12 +469,23 @@ class Caller(LeaderClient):
 
     def number(self, command: Command, readonly: bool, task: str = "") -> Entry | None:
         """Number a command that goes through the gateway, for a Ray task if given. Returns None without a session."""
-        return self._number(command, readonly, travels=True, task=task)
+        session = self._session
+        if session is None or session.id is None:
+            return None
+        entry = session.entry(command, readonly=readonly, travels=True)
+        if task and not readonly:
+            self._travelling[entry.session, entry.seq] = (task, entry)
+        return entry
 
     def number_call(self, call: PendingCall) -> bool:
         """Number a call if there is a session, and return whether it has a number. One that cannot be encoded ends."""
+        session = self._session
+        if session is None or session.id is None:
+            return False
+        if self._last_grant is not None:
+            self._acknowledge_last_grant()
         try:
-            call.entry = self._number(call.command, call.readonly)
+            call.entry = session.entry(call.command, readonly=call.readonly)
         except Exception as error:  # An error of encoding fails this call only.
             call.end(Failed(0, 0, ConfigurationError(f"The call cannot be sent, since it cannot be encoded: {error}.")))
         return call.entry is not None
@@ -475,28 +493,36 @@ class Caller(LeaderClient):
     def number_release(self, call: PendingCall, holding: Holding) -> bool:
         """Number the release of what a block holds. Return False if it holds nothing, or its session has ended."""
         session, taking = self._session, holding.taking
-        if taking is None or taking.fate is not Fate.TAKEN or holding.is_over:
+        if taking is None or taking.fate is not TAKEN or holding.is_over:
             return False
         if session is None or taking.entry is None or session.id != taking.entry.session:
             return False
+        self._acknowledge_last_grant()
         holding.release = call  # First: once it has a number, nobody may make another.
         call.entry = session.entry(call.command, readonly=False)
         return True
 
-    def answered(self, entry: Entry) -> None:
-        """Acknowledge an entry of a call that went over the fast path, and that nobody cancels."""
-        session = self._session
-        if session is not None and session.id == entry.session and entry.seq > 0:
-            session.acknowledge(entry.seq, time.monotonic())
+    def answered(self, call: PendingCall) -> None:
+        """Acknowledge a command that went over the fast path; a grant only when its caller has seen it."""
+        if call.may_park:
+            self._cancellations.await_taker(call)
+            self._last_grant = call
+        else:
+            self._acknowledge_now(call)
 
-    def _number(self, command: Command, readonly: bool, *, travels: bool = False, task: str = "") -> Entry | None:
-        session = self._session
-        if session is None or session.id is None:
-            return None
-        entry = session.entry(command, readonly=readonly, travels=travels)
-        if task and not readonly:
-            self._travelling[entry.session, entry.seq] = (task, entry)
-        return entry
+    def will_cancel(self) -> None:
+        """Leave all grants unacknowledged until the loop has seen which call is cancelled."""
+        self._last_grant = None
+
+    def _acknowledge_last_grant(self) -> None:
+        call, self._last_grant = self._last_grant, None
+        if call is not None and self._cancellations.is_taken(call):
+            self._acknowledge_now(call)
+
+    def _acknowledge_now(self, call: PendingCall) -> None:
+        session, entry = self._session, call.entry
+        if session is not None and entry is not None and session.id == entry.session:
+            session.acknowledge(entry.seq, time.monotonic())
 
     def used_by_task(self, task: str) -> None:
         """Note that a Ray task of this process may come to hold something."""
@@ -524,12 +550,12 @@ class Caller(LeaderClient):
             self._opened(session, ending)
             return
         call = self._calls.pop((ending.session, ending.seq), None)
-        if call is not None and call.entry is not None and call.gives_back and _is_given_up(ending):
+        has_result = isinstance(ending, Reply) and ending.outcome is not REFUSED
+        if not has_result and call is not None and call.entry is not None and call.gives_back and _is_given_up(ending):
             self._go_on_without_caller(call)
             self.requests.submit(Request(call.entry), time.monotonic(), was_sent=True)
             return
         if session is not None and session.id == ending.session:
-            has_result = isinstance(ending, Reply) and ending.outcome is not Outcome.REFUSED
             if not has_result and is_refused_as(ending, SessionExpired):
                 self._lost(is_told=call is not None and not isinstance(call, Cancellation))
             elif call is not None and call.entry is not None and not call.readonly:
@@ -545,6 +571,7 @@ class Caller(LeaderClient):
     def tick(self, now_s: float) -> None:
         """See ``NodeOwner``."""
         self._looks()
+        self._last_grant = None
         self.acknowledge(self._cancellations.taken())
         if self._session is not None:
             self._session.tick(now_s)

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import sys
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -17,12 +16,12 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from concoord_ray import errors
-from concoord_ray.client.session import Ending, Failed
-from concoord_ray.config import Config
+from concoord_ray.client.session import Ending
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.rsm.codec import decode, decode_exception, error_text, said
 from concoord_ray.rsm.command import (
-    Call,
+    PLAIN,
+    REFUSED,
     Command,
     Entry,
     MethodFlag,
@@ -39,9 +38,9 @@ from concoord_ray.rsm.context import IN_TASK
 
 def unpack(ending: Ending) -> Any:
     """Return the call's result. Raises what the method raised, or why there is no result."""
-    if isinstance(ending, Failed):
+    if not isinstance(ending, Reply):
         raise ending.error
-    if ending.outcome == Outcome.PLAIN:
+    if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
         return value_of(ending.payload)
@@ -80,7 +79,7 @@ def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
     """Return whether the ensemble refused the call with exactly this error."""
     return (
         isinstance(ending, Reply)
-        and ending.outcome == Outcome.REFUSED
+        and ending.outcome is REFUSED
         and decode_refusal(ending.payload).error == error.__name__
     )
 
@@ -90,9 +89,9 @@ def for_reader(ending: Ending) -> Any:
 
     Raises errors in the same form; otherwise as ``unpack``.
     """
-    if isinstance(ending, Failed):
+    if not isinstance(ending, Reply):
         raise ending.error
-    if ending.outcome == Outcome.PLAIN:
+    if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
         return Encoded(ending.payload)
@@ -144,7 +143,8 @@ class Window:
     def __init__(self, calls: int, size_bytes: int) -> None:
         # Reentrant: the garbage collector may destroy a waiting coroutine while the lock is held, and that leaves too.
         self._lock = threading.RLock()
-        self._calls = 0
+        #: The number of calls under way.
+        self.calls = 0
         self._bytes = 0
         self._max_calls = calls
         self._max_bytes = size_bytes
@@ -155,17 +155,12 @@ class Window:
     @property
     def is_full(self) -> bool:
         """Whether another call has to wait. One that is let in may exceed the bytes that are left."""
-        return self._calls >= self._max_calls or self._bytes >= self._max_bytes
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no call is under way."""
-        return self._calls == 0
+        return self.calls >= self._max_calls or self._bytes >= self._max_bytes
 
     def enter(self, size_bytes: int) -> None:
         """Count one more call."""
         with self._lock:
-            self._calls += 1
+            self.calls += 1
             self._bytes += size_bytes
             if self._turns:
                 self._wake_next()
@@ -173,7 +168,7 @@ class Window:
     def leave(self, size_bytes: int) -> None:
         """Count a call that ended."""
         with self._lock:
-            self._calls -= 1
+            self.calls -= 1
             self._bytes -= size_bytes
             if self._turns:
                 self._wake_next()
@@ -195,7 +190,7 @@ class Window:
             self._wake_next()
 
     def _wake_next(self) -> None:
-        if self._turns and self._calls + self._coming < self._max_calls and self._bytes < self._max_bytes:
+        if self._turns and self.calls + self._coming < self._max_calls and self._bytes < self._max_bytes:
             self._coming += 1
             waker, future = self._turns.popleft()
             waker.wake(future)
@@ -209,8 +204,8 @@ class Window:
                 return None
             loop = asyncio.get_running_loop()
             future: asyncio.Future[None] = loop.create_future()
-            become_candidate = self._turns.appendleft if has_waited else self._turns.append
-            become_candidate((waker_of(loop), future))
+            enqueue = self._turns.appendleft if has_waited else self._turns.append
+            enqueue((waker_of(loop), future))
             return future
 
     def _give_up(self, future: asyncio.Future[None]) -> None:
@@ -244,7 +239,7 @@ class Windows:
     @property
     def is_empty(self) -> bool:
         """Whether no call is under way."""
-        return self.plain.is_empty and self.parking.is_empty
+        return self.plain.calls == 0 and self.parking.calls == 0
 
     def check(self, *, may_park: bool) -> None:
         """Raise Overloaded if a call cannot enter now."""
@@ -271,6 +266,11 @@ class Fate(Enum):
     LEFT = 2
 
 
+#: For the path of every call, as ``rsm.command.PLAIN``. The & of an IntFlag is slower still.
+OPEN, TAKEN = Fate.OPEN, Fate.TAKEN
+_PARKS, _AWAITS_LOSS, _GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
+
+
 class PendingCall:
     """A call, from the time it is made until its caller has the result.
 
@@ -278,34 +278,31 @@ class PendingCall:
     which may be cancelled before it sees the result.
     """
 
-    __slots__ = (
-        "awaits_loss",
-        "command",
-        "ending",
-        "entry",
-        "fate",
-        "gives_back",
-        "may_be_sent",
-        "may_park",
-        "readonly",
-    )
+    __slots__ = ("command", "ending", "entry", "fate", "flags", "may_be_sent", "may_park", "readonly")
 
-    def __init__(self, command: Command, readonly: bool, flags: MethodFlag = MethodFlag.PLAIN) -> None:
+    def __init__(self, command: Command, readonly: bool, flags: int = 0) -> None:
         self.command = command
         self.readonly = readonly
-        # Most calls have no flags, and the & of an IntFlag takes half a microsecond.
-        self.may_park = bool(flags and flags & MethodFlag.PARKS)
-        #: Whether it waits for the loss of a grant. If the lease cannot be kept, the client answers it.
-        self.awaits_loss = bool(flags and flags & MethodFlag.AWAITS_LOSS)
-        #: Whether it releases something. Then it is executed even if its caller is cancelled.
-        self.gives_back = bool(flags and flags & MethodFlag.GIVES_BACK)
+        #: Those of ``MethodFlag``.
+        self.flags = flags
+        self.may_park = flags & _PARKS != 0
         #: Set once it is numbered.
         self.entry: Entry | None = None
         #: Whether a replica may have the entry already.
         self.may_be_sent = False
         self.ending: Ending | None = None
         #: Changed by single writes, so that no interrupt leaves it half changed.
-        self.fate = Fate.OPEN
+        self.fate = OPEN
+
+    @property
+    def awaits_loss(self) -> bool:
+        """Whether it waits for the loss of a grant. If the lease cannot be kept, the client answers it."""
+        return self.flags & _AWAITS_LOSS != 0
+
+    @property
+    def gives_back(self) -> bool:
+        """Whether it releases something. Then it is executed even if its caller is cancelled."""
+        return self.flags & _GIVES_BACK != 0
 
     def end(self, ending: Ending) -> None:
         """Record how the call ended. Subclasses wake the caller."""
@@ -314,12 +311,11 @@ class PendingCall:
     @property
     def is_settled(self) -> bool:
         """Whether the caller has the result, or no longer wants it."""
-        return self.fate is not Fate.OPEN
+        return self.fate is not OPEN
 
     def may_be_granted(self, ending: Ending) -> bool:
         """Return whether this reply may carry a grant that has to be released if the caller does not take it."""
-        is_answer = self.may_park and isinstance(ending, Reply) and ending.outcome != Outcome.REFUSED
-        return is_answer and not self.is_settled
+        return self.may_park and isinstance(ending, Reply) and ending.outcome is not REFUSED and self.fate is OPEN
 
     def result(self) -> Any:
         """Return the result of a call that has ended, or raise its error. From now on a grant belongs to the caller."""
@@ -330,7 +326,7 @@ class PendingCall:
         except Exception:
             self.fate = Fate.LEFT
             raise
-        self.fate = Fate.TAKEN
+        self.fate = TAKEN
         return result
 
 
@@ -373,22 +369,21 @@ class Cancellation(PendingCall):
 class BlockingCall(PendingCall):
     """A call that a thread waits for."""
 
-    __slots__ = ("_pending",)
-
-    def __init__(self, command: Command, readonly: bool, flags: MethodFlag = MethodFlag.PLAIN) -> None:
-        super().__init__(command, readonly, flags)
-        # A bare lock is the cheapest way for a thread to wait, and can be interrupted.
-        self._pending = threading.Lock()
-        self._pending.acquire()
+    #: Held until the call ends, once a thread waits. A bare lock is the cheapest way to wait, and can be interrupted.
+    _pending: threading.Lock | None = None
 
     def end(self, ending: Ending) -> None:
         """Wake the thread."""
         self.ending = ending
-        self._pending.release()
+        if self._pending is not None:
+            self._pending.release()
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait until the call has ended. Returns False on timeout."""
-        return self._pending.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
+        """Wait until the call has ended; one thread at a time. Returns False on timeout."""
+        pending = threading.Lock()
+        pending.acquire()
+        self._pending = pending  # Before ``ending`` is read; ``end`` takes the other order, so one sees the other.
+        return self.ending is not None or pending.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
 
 class AwaitedCall(PendingCall):
@@ -396,7 +391,7 @@ class AwaitedCall(PendingCall):
 
     __slots__ = ("_waker", "future")
 
-    def __init__(self, command: Command, readonly: bool, flags: MethodFlag = MethodFlag.PLAIN) -> None:
+    def __init__(self, command: Command, readonly: bool, flags: int = 0) -> None:
         super().__init__(command, readonly, flags)
         loop = asyncio.get_running_loop()
         #: Done when the call has ended.
@@ -422,9 +417,7 @@ class SubmittedCall(PendingCall):
 
     __slots__ = ("_done", "timer")
 
-    def __init__(
-        self, command: Command, readonly: bool, flags: MethodFlag, done: Callable[[SubmittedCall], None]
-    ) -> None:
+    def __init__(self, command: Command, readonly: bool, flags: int, done: Callable[[SubmittedCall], None]) -> None:
         super().__init__(command, readonly, flags)
         self._done = done
         #: Ends the call when its own timeout is over, if it has one.
@@ -448,35 +441,6 @@ def settle(future: Future[Any], call: PendingCall) -> None:
         future.set_exception(error)
     else:
         future.set_result(result)
-
-
-class Patience:
-    """The deadlines of one caller: its own timeout, and how long to retry while the ensemble is overloaded."""
-
-    def __init__(self, config: Config, timeout_s: float | None) -> None:
-        now_s = time.monotonic()
-        self._until_s = None if timeout_s is None else now_s + timeout_s
-        self._again_until_s = now_s + config.quorum_timeout_s
-        if self._until_s is not None:
-            self._again_until_s = min(self._until_s, self._again_until_s)
-
-    def left_s(self) -> float | None:
-        """Return the seconds until the caller's timeout, None if it has none."""
-        return None if self._until_s is None else self._until_s - time.monotonic()
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the time for retries is over."""
-        return time.monotonic() >= self._again_until_s
-
-    def is_for(self, call: PendingCall) -> bool:
-        """Return whether to retry the call: the log refused it with Overloaded, so it has and will have no effect."""
-        return (
-            call.ending is not None
-            and isinstance(call.command, Call)
-            and is_refused_as(call.ending, Overloaded)
-            and not self.is_over
-        )
 
 
 class Waker:
@@ -511,7 +475,7 @@ class Waker:
 
 
 class _Thread(threading.local):
-    serial = 0
+    name = ""
     #: The last results of ``waker_of`` and ``_name_of``, which the next call most often asks for again.
     waker: Waker | None = None
     task: weakref.ref[asyncio.Task[object]] | None = None
@@ -553,7 +517,7 @@ def is_task_running(name: str) -> bool:
     return ray_tasks is None or ray_tasks.is_running(name)
 
 
-def _name_of(task: asyncio.Task[object], thread: int) -> str:
+def _name_of(task: asyncio.Task[object], thread: str) -> str:
     if _thread.task is None or _thread.task() is not task:
         number = _tasks.get(task)
         if number is None:
@@ -571,10 +535,11 @@ def current_owner() -> str:
     this name. It is made of the thread, by a number that is never used again; the asyncio task, if there is one; and
     the plain Ray task, if there is one (see ``cluster.ray_tasks``).
     """
-    serial = _thread.serial
-    if not serial:
-        serial = _thread.serial = next(_serials)
-    task = None if asyncio._get_running_loop() is None else asyncio.current_task()
-    name = str(serial) if task is None else _name_of(task, serial)
+    name = _thread.name
+    if not name:
+        name = _thread.name = str(next(_serials))
+    loop = asyncio._get_running_loop()
+    if loop is not None and (task := asyncio.current_task(loop)) is not None:
+        name = _name_of(task, name)
     ray_task = "" if ray_tasks is None else ray_tasks.of_caller()
     return f"{name}{IN_TASK}{ray_task}" if ray_task else name

@@ -31,10 +31,10 @@ from concoord_ray.client.calls import (
     BlockingCall,
     Fate,
     Holding,
-    Patience,
     PendingCall,
     SubmittedCall,
     Windows,
+    is_refused_as,
     settle,
 )
 from concoord_ray.client.leader_client import cut_off, unconfirmed
@@ -49,7 +49,7 @@ from concoord_ray.errors import (
     QuorumLost,
     SessionExpired,
 )
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, FrameParser, coalescer_of, frame
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, FrameParser, coalescer_of, frame, pack_length
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, PEER_TIMEOUT_S, new_event_loop, notice_death
 from concoord_ray.paxos.messages import Member, View
@@ -57,6 +57,7 @@ from concoord_ray.roles.directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import decode, encode
 from concoord_ray.rsm.command import (
     OWN,
+    REFUSED,
     Busy,
     Call,
     Command,
@@ -66,7 +67,6 @@ from concoord_ray.rsm.command import (
     Keeping,
     MethodFlag,
     NotLeader,
-    Outcome,
     Read,
     Reply,
     Request,
@@ -172,7 +172,8 @@ class FastPath:
         its leadership.
         """
         self._late_at_s = time.monotonic() + _LATE_S
-        self._sock.sendall(frame(encode(Read(entry) if readonly else Request(entry))))
+        request = encode(Read(entry) if readonly else Request(entry))
+        self._sock.sendall(pack_length(len(request)) + request)
         while True:
             try:
                 payloads = self._read()
@@ -180,7 +181,8 @@ class FastPath:
                 return None
             for payload in payloads:
                 message = decode(payload)
-                if isinstance(message, (Reply, Busy)):  # Others are late answers to calls that went on by the loop.
+                if type(message) is Reply or type(message) is Busy:
+                    # Others are late answers to calls that went on by the loop.
                     if message.seq == entry.seq and message.session == entry.session:
                         return message
                 elif isinstance(message, NotLeader):
@@ -330,7 +332,7 @@ class Client:
 
     # Calls.
 
-    def submit(self, command: Command, *, readonly: bool = False, flags: MethodFlag = MethodFlag.PLAIN) -> Future[Any]:
+    def submit(self, command: Command, *, readonly: bool = False, flags: int = 0) -> Future[Any]:
         """Make a call without waiting. Any thread may use the future; ``future.cancel()`` cancels the call."""
         future: Future[Any] = Future()
         call = self.submit_for(partial(settle, future), command, readonly=readonly, flags=flags)
@@ -344,7 +346,7 @@ class Client:
         *,
         readonly: bool = False,
         timeout_s: float | None = None,
-        flags: MethodFlag = MethodFlag.PLAIN,
+        flags: int = 0,
     ) -> SubmittedCall:
         """Make a call without waiting: ``done`` gets the call when it has ended, on the client's loop.
 
@@ -353,9 +355,9 @@ class Client:
         """
         size_bytes = len(command.args) if isinstance(command, Call) else 0
         may_park = bool(flags and flags & MethodFlag.PARKS)
-        window, patience = self.windows.of(may_park=may_park), Patience(self.boot.config, timeout_s)
+        window, began_s = self.windows.of(may_park=may_park), time.monotonic()
         while window.is_full:
-            if may_park or asyncio._get_running_loop() is not None or patience.is_over:
+            if may_park or asyncio._get_running_loop() is not None or not self._may_retry(began_s, timeout_s):
                 raise self.windows.refusal(may_park=may_park)
             time.sleep(_LOOK_FOR_ROOM_S)
 
@@ -390,7 +392,7 @@ class Client:
         *,
         readonly: bool = False,
         timeout_s: float | None = None,
-        flags: MethodFlag = MethodFlag.PLAIN,
+        flags: int = 0,
         holding: Holding | None = None,
     ) -> Any:
         """Make a call and wait for its result. A timeout or an interrupt (Ctrl-C) cancels the call.
@@ -399,14 +401,14 @@ class Client:
         ``withdrawal_grace_s``. A call that is refused because the ensemble is overloaded is retried for a while.
         ``holding`` records the call before it begins; if it fails, its caller has to ``lose_holding``.
         """
-        patience = Patience(self.boot.config, timeout_s)
+        began_s = time.monotonic()
         while True:
             call = BlockingCall(command, readonly, flags)
             try:
                 if holding is not None:
                     holding.taking = call
-                self._make(call, patience.left_s())
-                if not patience.is_for(call):
+                self._make(call, _left_s(began_s, timeout_s))
+                if not (_is_overloaded(call) and self._may_retry(began_s, timeout_s)):
                     return self.result(call)
             except BaseException:
                 if holding is None:  # Else its block knows better whether the result was taken.
@@ -420,11 +422,11 @@ class Client:
         *,
         readonly: bool = False,
         timeout_s: float | None = None,
-        flags: MethodFlag = MethodFlag.PLAIN,
+        flags: int = 0,
         holding: Holding | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        patience = Patience(self.boot.config, timeout_s)
+        began_s = time.monotonic()
         size_bytes = len(command.args) if isinstance(command, Call) else 0
         window = self.windows.of(may_park=bool(flags and flags & MethodFlag.PARKS))
         window.enter(size_bytes)
@@ -438,8 +440,8 @@ class Client:
                     if timeout_s is None:
                         await call.future
                     else:
-                        await self.wait_async(call, patience.left_s())
-                    if not patience.is_for(call):
+                        await self.wait_async(call, _left_s(began_s, timeout_s))
+                    if not (_is_overloaded(call) and self._may_retry(began_s, timeout_s)):
                         return self.result(call)
                 except BaseException:
                     if holding is None:
@@ -512,17 +514,15 @@ class Client:
         except BaseException:  # An interrupt.
             path.close()
             raise
-        if isinstance(reply, Busy) or (reply is None and not call.may_park):
+        if type(reply) is Busy or (reply is None and not call.may_park):
             call.may_be_sent = reply is None and not call.readonly
             self._drop_fast_path(path)
             return False
         self._fast_paths.append(path)
-        if reply is None or reply.outcome is Outcome.REFUSED:  # The loop gets the same answer, and knows what to do.
-            return False
-        if call.may_be_granted(reply):  # The grant is the caller's only when the caller has seen it.
-            self._inbox.append((self._caller.await_taker, call))
-        else:
-            self._caller.answered(call.entry)
+        if not isinstance(reply, Reply) or reply.outcome is REFUSED:
+            return False  # The loop gets the same answer, and knows what to do.
+        if not call.readonly:
+            self._caller.answered(call)
         call.ending = reply
         return True
 
@@ -632,11 +632,11 @@ class Client:
         self._hand_over(self._caller.keep, call)
         return call
 
-    def has_room(self, flags: MethodFlag) -> bool:
+    def has_room(self, flags: int) -> bool:
         """Return whether a call may be awaited without a ``turn``."""
         return not flags and not self.windows.plain.is_full
 
-    async def turn(self, flags: MethodFlag) -> None:
+    async def turn(self, flags: int) -> None:
         """Wait until another call may be awaited. For a call that may park, raise Overloaded instead of waiting.
 
         A caller that then makes no call must ``pass_turn``. Release calls need no turn.
@@ -648,7 +648,7 @@ class Client:
         else:
             await self.windows.plain.turn()
 
-    def pass_turn(self, flags: MethodFlag) -> None:
+    def pass_turn(self, flags: int) -> None:
         """Pass an unused turn to the next waiter."""
         self.windows.of(may_park=bool(flags & MethodFlag.PARKS)).pass_turn()
 
@@ -736,10 +736,16 @@ class Client:
         config = self.boot.config
         return Windows(config.max_calls_per_process, config.max_bytes_per_process, "this process")
 
+    def _may_retry(self, began_s: float, timeout_s: float | None) -> bool:
+        """Return whether a call that began then still waits for an overloaded ensemble."""
+        waited_s = time.monotonic() - began_s
+        return waited_s < self.boot.config.quorum_timeout_s and (timeout_s is None or waited_s < timeout_s)
+
     def _begin(self, call: PendingCall) -> None:
-        if self.is_closed and call.may_be_sent:
+        if self.is_closed:
+            if not call.may_be_sent:
+                raise self._closed()
             raise self._caller.gone_error(may_have_run=True) if self.is_gone else cut_off(self.boot.name)
-        self._check_open()
         self._hand_over(self._caller.begin, call)
 
     def _check_open(self) -> None:
@@ -880,4 +886,15 @@ class Client:
     def _leave(self, call: PendingCall) -> None:
         """Cancel a call whose caller was cancelled, interrupted or destroyed."""
         if call.fate is not Fate.LEFT:
+            self._caller.will_cancel()
             self._hand_over(self._caller.cancel, call)
+
+
+def _left_s(began_s: float, timeout_s: float | None) -> float | None:
+    """Return the rest of a timeout, None if there is none."""
+    return None if timeout_s is None else began_s + timeout_s - time.monotonic()
+
+
+def _is_overloaded(call: PendingCall) -> bool:
+    """Return whether the log refused a call with Overloaded, so that it has and will have no effect."""
+    return call.ending is not None and is_refused_as(call.ending, Overloaded) and isinstance(call.command, Call)

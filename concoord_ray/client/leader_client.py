@@ -129,7 +129,7 @@ class LeaderClient:
             return
         now_s = time.monotonic()
         for message in messages:
-            if isinstance(message, Kept):
+            if type(message) is Kept:
                 self.kept(message)
             if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept)):
                 self.requests.receive(source.index, message, now_s)

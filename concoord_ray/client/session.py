@@ -22,12 +22,14 @@ takes all of it, and else is halved. They fail, with ``Overloaded``, only if it 
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple, Union
+
+import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, FrameTooLarge, OutcomeUnknown, Overloaded, QuorumLost
@@ -238,8 +240,7 @@ class Failed(NamedTuple):
 Ending = Union[Reply, Failed]
 
 
-@dataclass(slots=True)
-class _Pending:
+class _Pending(msgspec.Struct, gc=False):
     message: Request | Read
     since_s: float
     #: Its position in the order of submission.
@@ -314,7 +315,7 @@ class RequestSender:
             return
         self._orders += 1
         key = message.entry.session, message.entry.seq
-        pending = _Pending(message, now_s, self._orders, sent=int(was_sent))
+        pending = _Pending(message, now_s, self._orders, 1 if was_sent else 0)
         before = self._pending.get(key)
         if before is not None:
             pending.sent += before.sent
@@ -361,6 +362,9 @@ class RequestSender:
                 self._busy_since_s = None
                 if self._waiting:
                     self._send_waiting(1)
+            if index == self.leader:  # Nothing changes about who leads.
+                self._leadership.heard(index, now_s)
+                return
         elif isinstance(message, Leading):
             self._leadership.leads(index, now_s)
         elif isinstance(message, NotLeader):
@@ -550,17 +554,19 @@ class ClientSession:
         self._acknowledge_at_s = None  # First, or one that another thread adds meanwhile might have no time.
         if not self._unacknowledged:
             return ()
-        taken, ranges = [], Intervals()
+        taken = []
         try:
             taken.append(self._unacknowledged.popleft())
             if not self._unacknowledged:
                 return (taken[0],)
-            ranges.add(*taken[0])
-            while True:
-                taken.append(self._unacknowledged.popleft())
-                ranges.add(*taken[-1])
-        except IndexError:
+            ranges = Intervals()
+            with contextlib.suppress(IndexError):
+                while True:
+                    ranges.add(*taken[-1])
+                    taken.append(self._unacknowledged.popleft())
             return ranges.ranges()
+        except IndexError:  # Another thread was faster.
+            return ()
         except BaseException:  # An interrupt, perhaps in the middle of ``add``.
             self._unacknowledged.extend(taken)
             raise

@@ -111,12 +111,12 @@ class FrameParser:
         Raises ProtocolViolation on a length that is zero or above the limit. Payloads completed earlier in the same
         ``data`` are then dropped, as is the connection.
         """
+        length = len(data) - HEADER_BYTES
+        if self._missing_bytes == 0 and not self._head and 0 < length <= self._max_frame_bytes:
+            payload = data.removeprefix(pack_length(length))
+            if len(payload) == length:  # The most common read is one whole frame.
+                return [payload]
         payloads: list[bytes] = []
-        if not self._missing_bytes and not self._head and (end := len(data)) > HEADER_BYTES:
-            # Fast path for the most common read: one whole frame.
-            (length,) = _length_at(data, 0)
-            if length == end - HEADER_BYTES and length <= self._max_frame_bytes:
-                return [data[HEADER_BYTES:]]
         position = self._missing_bytes
         if position:
             if len(data) < position:
@@ -213,9 +213,10 @@ class WriteCoalescer:
 
     def flush(self) -> None:
         """Flush every waiting connection now."""
-        waiting, self.waiting = self.waiting, []
-        for connection in waiting:
-            connection.flush()
+        if self.waiting:
+            waiting, self.waiting = self.waiting, []
+            for connection in waiting:
+                connection.flush()
 
     def run(self, step: Callable[..., object], *arguments: Any) -> None:
         """Run a step, and write at its end what it has sent."""
@@ -224,8 +225,7 @@ class WriteCoalescer:
             step(*arguments)
         finally:
             self.armed = was_armed
-        if self.waiting:
-            self.flush()
+        self.flush()
 
     def _end(self) -> None:
         self.armed = False
@@ -288,8 +288,8 @@ class Connection(asyncio.Protocol):
     __slots__ = (
         "_close_timer", "_closing", "_coalescer", "_error", "_feed", "_gone", "_handler", "_loop",
         "_max_frame_bytes", "_outgoing", "_queue_limit_bytes", "_queued_bytes", "_reading_paused", "_received",
-        "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_writing_paused", "_written_bytes",
-        "dialed", "dropped", "peer",
+        "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_whole_bytes", "_writing_paused",
+        "_written_bytes", "dialed", "dropped", "peer",
     )  # fmt: skip
 
     def __init__(
@@ -312,6 +312,7 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._feed = FrameParser(max_frame_bytes).feed
         self._max_frame_bytes = max_frame_bytes
+        self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that leaves in one piece.
         # The send queue: lengths and payloads (or pieces), alternating; urgent ones, which go first; and the sizes.
         self._outgoing: deque[bytes | memoryview] = deque()
         self._urgent: list[bytes] = []
@@ -410,6 +411,18 @@ class Connection(asyncio.Protocol):
             coalescer.waiting.append(self)
             if not coalescer.armed:
                 coalescer.arm(self._loop)
+        return True
+
+    def send_now(self, payload: bytes) -> bool:
+        """Write one frame past the empty queue, for a sender that has no others to go with it.
+
+        Returns False, and does nothing, if the frame is large or would have to wait: then ``send`` it.
+        """
+        length = len(payload)
+        if self._queued_bytes > 0 or self._writing_paused or self._closing or not 0 < length <= self._whole_bytes:
+            return False
+        self._written_bytes += length + HEADER_BYTES
+        self._transport.write(pack_length(length) + payload)
         return True
 
     def flush(self) -> None:

@@ -358,6 +358,11 @@ class Links:
         connections = self._open.get(to)
         return connections is not None and connections[0].send(payload, urgent=urgent)
 
+    def send_now(self, to: Member, payload: bytes) -> bool:
+        """Write a frame to a member at once. Returns False, and does nothing, if that takes ``send``."""
+        connections = self._open.get(to)
+        return connections is not None and connections[0].send_now(payload)
+
     def send_position(self, to: Member) -> SendPosition | None:
         """Return the position after everything sent to a member until now; None if it is not connected."""
         connections = self._open.get(to)

@@ -110,16 +110,16 @@ class Acceptor:
 
     def receive(self, source: Member, message: AcceptorRequest) -> None:
         """Step with one message from a replica."""
-        if isinstance(message, P2a):
+        if type(message) is P2a:
             self._receive_p2a(source, message)
-        elif isinstance(message, Ping):
+        elif type(message) is Ping:
             self._receive_ping(source, message)
-        else:
+        elif type(message) is P1a:
             self._receive_p1a(source, message)
 
     def _receive_p1a(self, source: Member, message: P1a) -> None:
         epoch, ballot = message.view.epoch, message.ballot
-        if self._is_dropped(source, epoch) or not self.join(message.view):
+        if self._refuse_if_dropped(source, epoch) or not self.join(message.view):
             return
         state = self._epochs[epoch]
         if ballot > state.promised:
@@ -132,24 +132,24 @@ class Acceptor:
         self._reply(source, self._promises(epoch, ballot, state, message.from_slot, page, next_slot))
 
     def _receive_p2a(self, source: Member, message: P2a) -> None:
-        if self._is_dropped(source, message.epoch):
+        epoch, ballot, slot = message.epoch, message.ballot, message.slot
+        state = self._epochs.get(epoch)
+        if state is None:  # Dropped, or not joined: only a p1a carries the view. The leader repeats it until we answer.
+            self._refuse_if_dropped(source, epoch)
             return
-        state = self._epochs.get(message.epoch)
-        if state is None:
-            return  # Not joined: only a p1a carries the view. The leader repeats it until we answer.
-        if message.ballot >= state.promised:
-            held = state.accepted.get(message.slot)
-            is_dropped = message.slot < self.truncated_below  # Applied by all: a late duplicate.
-            if not is_dropped and (held is None or held.ballot != message.ballot):  # Written once, answered each time.
-                pvalue = PValue(message.ballot, message.slot, message.value)
+        # A slot that is truncated was applied by all. A repeated one is written once, and answered each time.
+        if ballot >= state.promised and slot >= self.truncated_below:
+            held = state.accepted.get(slot)
+            if held is None or held.ballot != ballot:
+                pvalue = PValue(ballot, slot, message.value)
                 self._accept(state, pvalue)
-                self.outputs.persist.append(Accepted(message.epoch, pvalue))
-        self._reply(source, P2b(message.epoch, message.ballot, state.promised, message.slot))
+                self.outputs.persist.append(Accepted(epoch, pvalue))
+        self._reply(source, P2b(epoch, ballot, state.promised, slot))
 
     def _receive_ping(self, source: Member, message: Ping) -> None:
-        if self._is_dropped(source, message.epoch):
-            return
         state = self._epochs.get(message.epoch)
+        if state is None and self._refuse_if_dropped(source, message.epoch):
+            return
         if state is not None and message.truncate_below > self.truncated_below:
             ended = [e for e in self._epochs if e < self._first_of_slot(message.truncate_below)]
             truncated = Truncated(message.truncate_below, max(ended, default=self._first_epoch - 1) + 1)
@@ -171,7 +171,7 @@ class Acceptor:
         for state in self._epochs.values():
             state.drop_below(truncated.below)
 
-    def _is_dropped(self, source: Member, epoch: int) -> bool:
+    def _refuse_if_dropped(self, source: Member, epoch: int) -> bool:
         """Return whether the epoch is dropped, and if so answer its sender with the newest view (Rule P7)."""
         if epoch >= self._first_epoch or self._newest is None:
             return False
@@ -215,7 +215,8 @@ class Acceptor:
     def _accept(state: _EpochState, pvalue: PValue) -> None:
         state.promised = pvalue.ballot
         state.accepted[pvalue.slot] = pvalue
-        state.highest_slot = max(state.highest_slot, pvalue.slot)
+        if pvalue.slot > state.highest_slot:
+            state.highest_slot = pvalue.slot
 
     def _reply(self, to: Member, message: Message) -> None:
         self.outputs.send.append(Send((to,), message))

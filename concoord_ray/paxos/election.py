@@ -18,23 +18,20 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Collection
-from dataclasses import dataclass, field
 from enum import Enum
+
+import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.leader import LATE_S, Leader
 from concoord_ray.paxos.log import Truncation
-from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, View
-
-# Rounds of pings to the acceptors of a view, for candidates, leaders and reads (see ``messages.Ping``).
-
+from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, Thrift, View
 
 #: The nonce of pings that belong to no round.
 _NO_ROUND = -1
 
 
-@dataclass(slots=True)
-class PingRound:
+class PingRound(msgspec.Struct, gc=False):
     """One ping to the acceptors of a view, and the ballots that they answered with."""
 
     nonce: int
@@ -42,15 +39,15 @@ class PingRound:
     sent_at_s: float
     #: The acceptors that were not asked yet.
     spared: tuple[Member, ...] = ()
-    promised: dict[Member, Ballot] = field(default_factory=dict)
+    promised: dict[Member, Ballot] = {}
 
-    def who_promised(self, ballot: Ballot) -> tuple[Member, ...]:
+    def who_promised(self, ballot: Ballot) -> list[Member]:
         """Return the acceptors that have promised exactly this ballot, in the order of their answers."""
-        return tuple([acceptor for acceptor, promised in self.promised.items() if promised == ballot])
+        return [acceptor for acceptor, promised in self.promised.items() if promised == ballot]
 
 
 class QuorumCheck:
-    """One replica's ping round, if one is under way."""
+    """One replica's round of pings, if one is under way: as a candidate, as the leader, or to confirm reads."""
 
     def __init__(self, outputs: Outputs, truncation: Truncation, config: Config) -> None:
         self.round: PingRound | None = None
@@ -60,20 +57,20 @@ class QuorumCheck:
         self._next_nonce = 0
         self._next_s = 0.0
 
-    def begin(self, view: View, now_s: float, first_asked: tuple[Member, ...] = ()) -> PingRound:
+    def begin(self, view: View, now_s: float, thrift: Thrift | None = None) -> PingRound:
         """Begin a round. Answers to earlier ones do not count any more.
 
-        It asks every acceptor once a heartbeat, to learn who lives and who answers soonest. The rounds between ask only
-        those in ``first_asked``, if given, as long as they are not late.
+        It asks every acceptor once a heartbeat, to learn who lives and who answers soonest. The rounds between follow
+        ``thrift``, if it is given.
         """
-        asked = first_asked or view.acceptors
         if now_s >= self._next_s:
-            asked = view.acceptors
             self._next_s = now_s + self._config.heartbeat_interval_s
-        spared = () if asked is view.acceptors else tuple(a for a in view.acceptors if a not in asked)
-        self.round = PingRound(self._next_nonce, view, now_s, spared)
+            thrift = None
+        if thrift is None:
+            thrift = Thrift(view.acceptors)
+        self.round = PingRound(self._next_nonce, view, now_s, thrift.spared)
         self._next_nonce += 1
-        self._send(asked, view, self.round.nonce)
+        self._send(thrift.asked, view, self.round.nonce)
         return self.round
 
     def answered(self, nonce: int) -> PingRound | None:

@@ -24,6 +24,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import msgspec
+
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import (
     BOTTOM,
@@ -37,6 +39,7 @@ from concoord_ray.paxos.messages import (
     P2b,
     PValue,
     Send,
+    Thrift,
     View,
     is_stop_sign,
 )
@@ -45,15 +48,14 @@ from concoord_ray.paxos.messages import (
 LATE_S = 0.02
 
 
-@dataclass(slots=True)
-class _Commander:
+class _Commander(msgspec.Struct, gc=False):
     """Phase 2 of one slot."""
 
     value: bytes
     sent_at_s: float
     #: The acceptors that were not asked yet.
     spared: tuple[Member, ...]
-    accepted_by: set[Member] = field(default_factory=set)
+    accepted_by: set[Member] = set()
 
 
 @dataclass(slots=True)
@@ -84,11 +86,12 @@ class Leader:
         self.stop_slot: int | None = None
         #: Whether the owner holds back new proposals (Rule P9).
         self.is_held = False
-        #: A majority of the acceptors to ask first; all of them while it is not known who answers soonest.
-        self.first_asked = view.acceptors
+        #: Spares nobody while it is not known who answers soonest.
+        self.thrift = Thrift(view.acceptors)
         #: An acceptor has dropped the slots below this one, some of which phase 1 asks for; 0 if none has.
         self.dropped_below = 0
         self._outputs = outputs
+        self.quorum = view.quorum
         self._noop = noop
         self._retransmit_interval_s = config.retransmit_interval_s
         self._scout: _Scout | None = None
@@ -111,6 +114,10 @@ class Leader:
     def is_scouting(self) -> bool:
         """Whether phase 1 is under way."""
         return self._scout is not None and not self.is_leading
+
+    def has_window(self, slots: int) -> bool:
+        """Return whether a value may be proposed, and fewer than so many slots are in flight."""
+        return self.may_propose and len(self._commanders) + len(self._adopted) < slots
 
     def scout(self, ballot: Ballot, from_slot: int, now_s: float) -> None:
         """Begin phase 1 of a fresh ballot, from the learner's first unknown slot on."""
@@ -155,7 +162,7 @@ class Leader:
             self._ask(source, message.next_slot)
             return False
         del scout.owed[source]
-        if self.is_leading or len(self.view.acceptors) - len(scout.owed) < self.view.quorum:
+        if self.is_leading or len(self.view.acceptors) - len(scout.owed) < self.quorum:
             return False
         self._adopt(scout, known, now_s)
         return True
@@ -168,17 +175,18 @@ class Leader:
         if commander is None or source not in self.view.acceptors:
             return None
         commander.accepted_by.add(source)
-        if len(commander.accepted_by) < self.view.quorum:
+        if len(commander.accepted_by) < self.quorum:
             return None
         del self._commanders[message.slot]
         if not commander.spared:  # All were asked, so these were the quickest.
-            self.first_asked = tuple(each for each in self.view.acceptors if each in commander.accepted_by)
+            self.thrift = Thrift.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
 
     def advance(self, now_s: float) -> None:
         """Propose adopted slots as far as the window allows; to be called whenever a slot was decided."""
         while self._adopted and len(self._commanders) < self._window:
-            self._command(*self._adopted.popleft(), now_s)
+            adopted = self._adopted.popleft()
+            self._command(adopted.slot, adopted.value, now_s)
 
     def resend_to(self, acceptor: Member) -> None:
         """Repeat what an acceptor may have missed, after its connection was made again."""
@@ -237,10 +245,8 @@ class Leader:
         self.advance(now_s)
 
     def _command(self, slot: int, value: bytes, now_s: float) -> None:
-        asked = self.first_asked
-        spared = () if asked is self.view.acceptors else tuple(a for a in self.view.acceptors if a not in asked)
-        self._commanders[slot] = _Commander(value, now_s, spared)
-        self._outputs.send.append(Send(asked, P2a(self.view.epoch, self.ballot, slot, value)))
+        self._commanders[slot] = _Commander(value, now_s, self.thrift.spared)
+        self._outputs.send.append(Send(self.thrift.asked, P2a(self.view.epoch, self.ballot, slot, value)))
 
     def _ask(self, acceptor: Member, from_slot: int) -> None:
         self._outputs.send.append(Send((acceptor,), P1a(self.view, self.ballot, from_slot)))

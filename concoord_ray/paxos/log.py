@@ -72,6 +72,8 @@ class Learner:
         They end with the first stop-sign. The caller must then enter the view that follows, and call ``ready`` for the
         rest.
         """
+        if slot == self.next_slot and not self._beyond:
+            return [self._append(value)]
         if slot < self.next_slot:
             if self.value_of(slot) not in (None, value):
                 raise Diverged(f"slot {slot} was decided twice with different values; this replica stops.")
@@ -87,14 +89,18 @@ class Learner:
         """Return the decisions that follow without a gap, up to the next stop-sign."""
         ready: list[Decided] = []
         while self._beyond and (following := self._beyond.pop(self.next_slot, None)) is not None:
-            ready.append(Decided(self.next_slot, following.value))
-            self._log.append(following.value)
-            self.log_bytes += len(following.value)
-            self.next_slot += 1
+            ready.append(self._append(following.value))
             if is_stop_sign(following.value):
                 self._beyond = {slot: beyond for slot, beyond in self._beyond.items() if beyond.is_final}
                 break
         return ready
+
+    def _append(self, value: bytes) -> Decided:
+        slot = self.next_slot
+        self._log.append(value)
+        self.log_bytes += len(value)
+        self.next_slot = slot + 1
+        return Decided(slot, value)
 
     def truncate(self, below: int) -> None:
         """Drop the values of slots below this one."""
@@ -192,7 +198,7 @@ class LogRepair:
             self._tell_page(to, page, epoch)
 
     def _tell_page(self, to: tuple[Member, ...], page: list[Decided], epoch: int) -> None:
-        values = tuple(value for _, value in page)
+        values = tuple([decided.value for decided in page])
         self._outputs.send.append(Send(to, Decisions(epoch, page[0].slot, values, self._learner.next_slot)))
 
 

@@ -79,7 +79,8 @@ class Membership:
     def heard(self, acceptor: Member, now_s: float) -> None:
         """Note that an acceptor has answered."""
         self.heard_at_s[acceptor] = now_s
-        self._closed.discard(acceptor)
+        if self._closed:
+            self._closed.discard(acceptor)
 
     def disconnected(self, acceptor: Member) -> None:
         """Note that the connection to an acceptor was closed."""

@@ -10,7 +10,7 @@ way from the leader to the executor.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Container
 from enum import Enum
 from typing import NamedTuple, Union
 
@@ -72,6 +72,22 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
 
 
+class Thrift(NamedTuple):
+    """The acceptors to ask first, at least a majority, and those to ask only if one of these is late.
+
+    This is the thrifty mode of *There Is More Consensus in Egalitarian Parliaments* (Moraru et al., 2013).
+    """
+
+    asked: tuple[Member, ...]
+    spared: tuple[Member, ...] = ()
+
+    @classmethod
+    def of(cls, view: View, quickest: Container[Member]) -> Thrift:
+        """Spare all acceptors of a view but the quickest."""
+        asked = tuple(each for each in view.acceptors if each in quickest)
+        return cls(asked, tuple(each for each in view.acceptors if each not in quickest))
+
+
 #: The first byte of a stop-sign: MessagePack, and so any batch of commands, never begins with it.
 _STOP_SIGN = b"\xc1"
 _encode = msgspec.msgpack.Encoder().encode
@@ -85,7 +101,7 @@ def stop_sign(following: View) -> bytes:
 
 def is_stop_sign(value: bytes) -> bool:
     """Whether a slot's value is a stop-sign."""
-    return value.startswith(_STOP_SIGN)
+    return value >= _STOP_SIGN and value.startswith(_STOP_SIGN)  # Batches sort lower, and comparing is quicker.
 
 
 def following_view(value: bytes) -> View | None:
@@ -340,22 +356,21 @@ class Truncated(msgspec.Struct, frozen=True, array_like=True, tag_field="type", 
 Record = Union[Joined, Promised, Accepted, Truncated]
 
 
-class Send(NamedTuple):
+class Send(msgspec.Struct, frozen=True, gc=False):
     """One message, from here or from a layer above, for one or several members; it is encoded once."""
 
     to: tuple[Member, ...]
     message: Message
 
 
-class Decided(NamedTuple):
+class Decided(msgspec.Struct, frozen=True, gc=False):
     """The value of a slot, to be executed."""
 
     slot: int
     value: bytes
 
 
-@dataclass(slots=True)
-class Outputs:
+class Outputs(msgspec.Struct, gc=False):
     """Requests of all steps since the last ``take``.
 
     A core is stepped with one event after another, and appends to its ``Outputs``. The role then takes and performs
@@ -364,10 +379,10 @@ class Outputs:
     made.
     """
 
-    persist: list[Record] = field(default_factory=list)
-    send: list[Send] = field(default_factory=list)
+    persist: list[Record] = []
+    send: list[Send] = []
     #: In slot order, without gaps, each slot once.
-    decisions: list[Decided] = field(default_factory=list)
+    decisions: list[Decided] = []
 
     def take(self) -> Outputs:
         """Return what has gathered, and start empty."""

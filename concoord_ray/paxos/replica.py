@@ -15,6 +15,7 @@ leader of this epoch have ended it: phase 1 would have found its stop-sign.
 from __future__ import annotations
 
 import random
+from operator import countOf
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
@@ -41,6 +42,7 @@ from concoord_ray.paxos.messages import (
     Progress,
     Role,
     Send,
+    Thrift,
     View,
     following_view,
     stop_sign,
@@ -158,7 +160,7 @@ class Replica:
         self._noop = noop
         self.leader = self._leader_of(view)
         #: The acceptors that answer pings soonest; a slow disk may still be slow to accept.
-        self._first_pinged = view.acceptors
+        self._read_thrift = Thrift(view.acceptors)
         self.election = Election(me, config, rng=rng, now_s=now_s)
         self.election.schedule_candidacy(now_s, len(view.replicas), behind=-1)
         #: The last ping round that a majority answered with this leadership's ballot.
@@ -242,39 +244,39 @@ class Replica:
 
     def confirm(self, now_s: float) -> int:
         """Begin a confirmation round and return its nonce. It confirms reads that arrived before this call."""
-        return self._quorum_check.begin(self.view, now_s, self._first_pinged).nonce
+        return self._quorum_check.begin(self.view, now_s, self._read_thrift).nonce
 
     # Events.
 
     def receive(self, source: Member, message: Message, now_s: float) -> None:
         """Step with one message from an acceptor or another replica."""
-        if isinstance(message, (P2b, Pong, P1b)):
+        if type(message) is P2b or type(message) is Pong or type(message) is P1b:
             self.membership.heard(source, now_s)
             # Majorities are of this view's incarnations and this epoch alone.
             if source in self._acceptors and message.epoch == self.view.epoch:
                 if now_s - self.majority_heard_at_s >= _HEARD_PRECISION_S:
                     heard_at_s = self.membership.majority_heard_at_s(self.view)
                     self.majority_heard_at_s = max(self.majority_heard_at_s, heard_at_s)
-                if isinstance(message, P2b):
+                if type(message) is P2b:
                     self._receive_p2b(source, message, now_s)
-                elif isinstance(message, Pong):
+                elif type(message) is Pong:
                     self._receive_pong(source, message, now_s)
-                else:
+                elif type(message) is P1b:
                     self._receive_p1b(source, message, now_s)
-        elif isinstance(message, Decisions):
+        elif type(message) is Decisions:
             self._receive_decisions(source, message, now_s)
-        elif isinstance(message, Heartbeat):
+        elif type(message) is Heartbeat:
             self._receive_heartbeat(source, message, now_s)
-        elif isinstance(message, Progress) and source in self.peers:  # Not an earlier incarnation.
+        elif type(message) is Progress and source in self.peers:  # Not an earlier incarnation.
             self.truncation.progressed(source, message, now_s)
             self._epoch_sync.let_go(self.leader, now_s)
-        elif isinstance(message, CatchUp):
+        elif type(message) is CatchUp:
             self._receive_catch_up(source, message, now_s)
-        elif isinstance(message, Following):
+        elif type(message) is Following:
             self._receive_following(message, now_s)
-        elif isinstance(message, Behind) and message.from_slot == self.learner.next_slot:
+        elif type(message) is Behind and message.from_slot == self.learner.next_slot:
             self._behind_at = message.from_slot
-        elif isinstance(message, NewerView) and message.view.epoch > self.view.epoch:
+        elif type(message) is NewerView and message.view.epoch > self.view.epoch:
             self._log_repair.ask(self.peers, self.view.epoch, now_s)
 
     def connected(self, member: Member, now_s: float) -> None:
@@ -294,7 +296,7 @@ class Replica:
         self.truncation.disconnected(member)
         self.membership.disconnected(member)
         if member in self._acceptors:
-            self.leader.first_asked = self._first_pinged = self.view.acceptors
+            self.leader.thrift = self._read_thrift = Thrift(self.view.acceptors)
             self.leader.ask_spared()
             self._quorum_check.ask_spared()
         self._log_repair.forget()
@@ -373,13 +375,14 @@ class Replica:
             self._behind_at = self.learner.next_slot  # It cannot show what we miss, so its promise would not count.
             return
         answered.promised[source] = message.promised
-        if not self.is_leader:
+        if not self.leader.is_leading:
             self._scout_if_due(now_s)
-        if len(answered.who_promised(self.leader.ballot)) < self.view.quorum:
+        if countOf(answered.promised.values(), self.leader.ballot) < self.leader.quorum:
             return
-        if self.is_leader:
+        if self.leader.is_leading:
             self.confirmed_nonce = answered.nonce
-            self._first_pinged = answered.who_promised(self.leader.ballot)
+            if not answered.spared:  # All were asked, so these were the quickest.
+                self._read_thrift = Thrift.of(self.view, answered.who_promised(self.leader.ballot))
             self._quorum_check.end()
         elif self.leader.is_scouting and not self.leader.dropped_below:  # Phase 1 may take long: be followed already.
             self._quorum_check.end()
@@ -422,7 +425,7 @@ class Replica:
         self._epoch_sync.let_go(self.leader, now_s)
         if now_s >= self._next_heartbeat_s:
             self._next_heartbeat_s = now_s + self._config.heartbeat_interval_s
-            self.leader.first_asked = self.view.acceptors  # See anew which are the quickest.
+            self.leader.thrift = Thrift(self.view.acceptors)  # See anew which are the quickest.
             self.truncation.decide(self.view, self.learner)
             self._send_heartbeat(self.peers)
             self._quorum_check.probe(self.membership.candidates(self.view), self.view)
@@ -461,7 +464,7 @@ class Replica:
         self.election.leader_ballot = BOTTOM
         self.view = view
         self.leader = self._leader_of(view)
-        self._first_pinged = view.acceptors
+        self._read_thrift = Thrift(view.acceptors)
         self._acceptors = frozenset(view.acceptors)
         self.majority_heard_at_s = now_s
         self._epoch_sync.begin(now_s, leads_on=was_leading)

@@ -11,9 +11,9 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import NamedTuple
 
 import msgspec
 
@@ -41,7 +41,8 @@ class AcceptorRole:
         self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.node.me, page_bytes=boot.config.catch_up_page_bytes)
-        self._storage: MemoryStorage | GroupCommit = MemoryStorage()
+        #: None without ``storage=``. Then an acceptor that restarts is a new one (Rule P3).
+        self._storage: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -64,7 +65,7 @@ class AcceptorRole:
         await self._let_go()
 
     async def _let_go(self) -> None:
-        if isinstance(self._storage, GroupCommit):
+        if self._storage is not None:
             await self._storage.close()
         if self._durable is not None:
             self._durable.close()
@@ -72,7 +73,7 @@ class AcceptorRole:
     async def _join(self) -> None:
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
-        if not self._has_manifest:
+        if self._storage is not None and not self._has_manifest:
             self._storage.submit([self.node.boot.manifest(view)], lambda: None)  # What follows is durable after it.
             self._has_manifest = True
         if self._core.view is not None or self._core.join(view):
@@ -90,7 +91,7 @@ class AcceptorRole:
         if not self._has_manifest:
             return  # A restart might not find such a vote. The sender tries again, and it takes only moments.
         for message in messages:
-            if isinstance(message, (P2a, P1a, Ping)):
+            if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
             else:
                 logger.warning("%s: %s is no message for an acceptor", self.node.me, type(message).__name__)
@@ -99,10 +100,12 @@ class AcceptorRole:
     def _perform(self) -> None:
         """Send the core's messages after its records are durable."""
         outputs = self._core.outputs.take()
+        if self._storage is None:
+            self._send(outputs.send)
+        elif outputs.persist or outputs.send:
+            self._storage.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
             logger.debug("%s: %s", self.node.me, "; ".join(map(_summary, outputs.persist)))
-        if outputs.persist or outputs.send:
-            self._storage.submit(outputs.persist, lambda: self._send(outputs.send))
 
     def _send(self, sends: list[Send]) -> None:
         self._peer_sender.send(sends, time.monotonic())
@@ -129,18 +132,7 @@ class AcceptorRole:
         return msgspec.structs.replace(report, view=self._core.view)
 
 
-class MemoryStorage:
-    """The storage of ensembles without ``storage=``. An acceptor that restarts is a new one (Rule P3).
-
-    It keeps nothing, since the acceptor itself has everything.
-    """
-
-    def submit(self, records: Sequence[Stored], release: Callable[[], None]) -> None:
-        """Call ``release``."""
-        release()
-
-
-class _Submission(NamedTuple):
+class _Submission(msgspec.Struct, frozen=True):
     records: Sequence[Stored]
     release: Callable[[], None]
 

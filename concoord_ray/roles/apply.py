@@ -28,9 +28,11 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgspec
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.roles.crash_guard import CrashGuard, deadly_slot
@@ -159,8 +161,7 @@ _INLINE_AFTER_RUNS = 16
 _EXECUTING_REPORT_S = 1.0
 
 
-@dataclass(slots=True)
-class _Job:
+class _Job(msgspec.Struct, gc=False):
     batches: list[tuple[int, Batch]]
     reads: list[Reading]
     kinds: set[Kind]
@@ -197,12 +198,16 @@ def _patience(seconds: float, is_over: Callable[[], bool]) -> Callable[[], None]
 
 
 class ApplyThread:
-    """An executor and its thread. ``done`` runs as a step of the role, on the loop that created this object."""
+    """An executor and its thread.
+
+    ``done`` gets the results of a job's slots, None if it had none, and those of its reads. It runs as a step of the
+    role, on the loop that created this object.
+    """
 
     def __init__(
         self,
         executor: Executor,
-        done: Callable[[Applied, list[Reply | Reading]], None],
+        done: Callable[[Applied | None, list[Reply | Reading]], None],
         fail_stop: FailStop,
         crash_guard: CrashGuard | None = None,
     ) -> None:
@@ -224,28 +229,31 @@ class ApplyThread:
         self._thread = threading.Thread(target=self._run, name="concoord-executor", daemon=True)
         self._thread.start()
 
-    def execute(self, decisions: list[Decided], reads: list[Reading]) -> None:
-        """Execute decided slots, then reads. From a held slot on (see ``roles.crash_guard``), execute nothing."""
+    def execute(self, decisions: Sequence[Decided], reads: list[Reading]) -> bool:
+        """Execute decided slots, then reads. Return whether that was quick, so that ``done`` has run already.
+
+        From a held slot on (see ``roles.crash_guard``), execute nothing.
+        """
         guard = self._crash_guard
         if guard.held_slot is not None and self._holds(guard.held_slot, decisions):
-            return
-        batches = [(slot, decode_batch(value)) for slot, value in decisions]
-        entries = [reading.entry for reading in reads]
-        for _, batch in batches:
+            return False
+        batches, entries = [], [reading.entry for reading in reads] if reads else []
+        for decided in decisions:
+            batch = decode_batch(decided.value)
             entries += batch.entries
-        kinds = self._executor.kinds_of(entries)
-        if guard.is_suspicious:
-            batches = [(slot, guard.watched(slot, batch)) for slot, batch in batches]
-        job = _Job(batches, reads, kinds, len(entries))
-        if self._handed_over == 0 and self._quick >= kinds:
-            self._done(*self._perform(job))
-        else:
+            batches.append((decided.slot, guard.watched(decided.slot, batch) if guard.is_suspicious else batch))
+        job = _Job(batches, reads, self._executor.kinds_of(entries), len(entries) or 1)
+        if self._handed_over > 0 or not job.kinds <= self._quick:
             self._handed_over += 1
             self._jobs.put(job)
+            return False
+        applied, replies = self._perform(job)
+        self._done(applied, replies)
+        return True
 
-    def _holds(self, held: int, decisions: list[Decided]) -> bool:
+    def _holds(self, held: int, decisions: Sequence[Decided]) -> bool:
         """Return whether the held slot is reached. Then the slots before it are executed, and nothing after it."""
-        value = next((value for slot, value in decisions if slot == held), None)
+        value = next((decided.value for decided in decisions if decided.slot == held), None)
         if value is None:
             return self._is_holding  # If not holding, the slot is still to come, or a snapshot includes it.
         self.execute([decided for decided in decisions if decided.slot < held], [])
@@ -342,24 +350,28 @@ class ApplyThread:
         self._handed_over -= 1
         done(result)
 
-    def _back(self, applied: Applied, replies: list[Reply | Reading]) -> None:
+    def _back(self, applied: Applied | None, replies: list[Reply | Reading]) -> None:
         self._handed_over -= 1
         self._done(applied, replies)
 
-    def _perform(self, job: _Job) -> tuple[Applied, list[Reply | Reading]]:
+    def _perform(self, job: _Job) -> tuple[Applied | None, list[Reply | Reading]]:
         """Execute a job. For a read that has to run again, return the read in place of its reply."""
         job.began_s = time.monotonic()
         self._current = job
-        for slot, batch in job.batches:
-            self._crash_guard.begin(slot)
-            self._executor.apply_batch(slot, batch)
+        executor, applied = self._executor, None
         if job.batches:
-            self._crash_guard.end(job.batches[-1][0])
-        applied = self._executor.take_applied()
-        replies = [self._executor.read(*reading) or reading for reading in job.reads]
+            for slot, batch in job.batches:
+                self._crash_guard.begin(slot)
+                executor.apply_batch(slot, batch)
+            self._crash_guard.end(executor.next_slot - 1)
+            applied = executor.take_applied()
+        replies: list[Reply | Reading] = []
+        for reading in job.reads:
+            reply = executor.read(reading.entry, reading.since_slot)
+            replies.append(reading if reply is None else reply)
         self._current = None
         took_s = time.monotonic() - job.began_s
-        if took_s > _QUICK_CALL_S * max(1, job.calls) or not self._quick >= job.kinds:
+        if took_s > _QUICK_CALL_S or self._handed_over > 0:  # Else it was expected to be quick, and it was.
             self._judge(job, took_s)
         return applied, replies
 
@@ -372,7 +384,7 @@ class ApplyThread:
             if took_s >= _SLOW_CALL_S:
                 runs[kind] = -_INLINE_AFTER_RUNS * _DISTRUST
                 quick.discard(kind)
-            elif took_s > _QUICK_CALL_S * max(1, job.calls):
+            elif took_s > _QUICK_CALL_S * job.calls:
                 runs[kind] = _INLINE_AFTER_RUNS - 1 if kind in quick else min(0, runs.get(kind, 0))
                 quick.discard(kind)
             elif kind not in quick:

@@ -22,7 +22,7 @@ from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
-from concoord_ray.paxos.messages import Ballot, Decisions, Member, P1b, P2a, Role, Send
+from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send
 from concoord_ray.roles.crash_guard import DEADLY_RETRY_S, PoisonSlot
 from concoord_ray.roles.directory import (
     AskDirectory,
@@ -51,17 +51,22 @@ class FailStop:
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
         """``failed`` ends the role. It may be called more than once, until the role has ended."""
         self.fail = failed
-        self._is_half_way = False
+        #: Whether a step has failed, so that no other may run.
+        self.is_half_way = False
 
     def step(self, step: Callable[..., object], *arguments: Any) -> None:
         """Run a step of the role, unless an earlier one has failed."""
-        if self._is_half_way:
+        if self.is_half_way:
             return
         try:
             step(*arguments)
         except Exception as error:
-            self._is_half_way = True
-            self.fail(error)
+            self.step_failed(error)
+
+    def step_failed(self, error: Exception) -> None:
+        """End the role because a step has raised."""
+        self.is_half_way = True
+        self.fail(error)
 
     def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         """End the role if this task fails. Return the task."""
@@ -107,6 +112,7 @@ SILENT_AFTER_S = 2.5
 #: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
 #: registry.
 _FORGET_AFTER_S = 60.0
+_REGISTRY = Role.REGISTRY
 
 
 class NodeOwner(Protocol):
@@ -270,7 +276,12 @@ class Node:
 
     def link_received(self, member: Member, payloads: list[bytes]) -> None:
         """See ``LinksOwner``. A payload that cannot be decoded is dropped."""
-        self.fail_stop.step(self._received, member, payloads)
+        if self.fail_stop.is_half_way:  # ``FailStop.step``, written out: this runs for every message.
+            return
+        try:
+            self._received(member, payloads)
+        except Exception as error:
+            self.fail_stop.step_failed(error)
 
     def link_has_room(self, then: Callable[[], None]) -> None:
         """See ``LinksOwner``."""
@@ -289,7 +300,7 @@ class Node:
 
     def _received(self, member: Member, payloads: list[bytes]) -> None:
         messages: list[WireMessage] = []
-        if member.role is Role.REGISTRY:
+        if member.role is _REGISTRY:
             self._heard_at_s[member] = time.monotonic()
         for payload in payloads:
             try:
@@ -297,9 +308,9 @@ class Node:
             except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
                 logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
                 continue
-            if isinstance(message, Directory):
+            if type(message) is Directory:
                 self.learn(member, message)
-            elif isinstance(message, AskDirectory):
+            elif type(message) is AskDirectory:
                 self.send(member, self.directory)
             else:
                 messages.append(message)
@@ -370,6 +381,7 @@ def exit_broken(member: Member, error: BaseException) -> NoReturn:
 
 #: A value above this size is large.
 _LARGE_BYTES = 64 << 10
+_WITH_VALUES = frozenset((P1b, P2a, Decisions))
 #: A large value is sent again this many retransmission intervals after the last copy has left.
 _PATIENCE = 8
 
@@ -393,6 +405,9 @@ class PeerLinks(Protocol):
 
     def send(self, to: Member, payload: bytes, /, *, urgent: bool = False) -> bool:
         """Send a payload; return False if the member is not connected."""
+
+    def send_now(self, to: Member, payload: bytes, /) -> bool:
+        """Send a payload without waiting for others to go with it; return False if that takes ``send``."""
 
 
 #: A slot in a message: the kind of message, its ballot, and the slot.
@@ -477,22 +492,27 @@ class PeerSender:
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
         """Send messages, except large ones to members without room, or with a copy under way."""
+        links, is_alone = self._links, len(sends) == 1
         for send in sends:
-            large = _large_message(send)
-            to = send.to if large is None else [each for each in send.to if self._may_send(each, large, now_s)]
-            if not to:
+            message = send.message
+            if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
+                self._send_large(send, large, now_s)
                 continue
-            payload = encode(send.message)
-            is_urgent = type(send.message) in URGENT
-            for member in to:
-                if self._links.send(member, payload, urgent=is_urgent) and large is not None:
-                    self._queues.setdefault(member, _PeerQueue()).add(
-                        _InFlight(large, self._links.send_position(member))
-                    )
+            payload = encode(message)
+            for member in send.to:
+                if not (is_alone and links.send_now(member, payload)):
+                    links.send(member, payload, urgent=type(message) in URGENT)
 
     def disconnected(self, member: Member) -> None:
         """Forget what was under way to a member: it may be lost."""
         self._queues.pop(member, None)
+
+    def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
+        to = [member for member in send.to if self._may_send(member, large, now_s)]
+        payload = encode(send.message) if to else b""
+        for member in to:
+            if self._links.send(member, payload):
+                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._links.send_position(member)))
 
     def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
         queue = self._queues.get(to)
@@ -503,15 +523,14 @@ class PeerSender:
         return self._links.has_room(to)
 
 
-def _large_message(send: Send) -> _LargeMessage | None:
+def _large_message(message: Message) -> _LargeMessage | None:
     """Return the slots of a message if it is large, else None."""
-    message = send.message
-    if isinstance(message, P2a):
+    if type(message) is P2a:
         if len(message.value) > _LARGE_BYTES:
             return _LargeMessage(P2a, message.ballot, message.slot, message.slot)
-    elif isinstance(message, P1b):
+    elif type(message) is P1b:
         if sum(len(pvalue.value) for pvalue in message.accepted) > _LARGE_BYTES:
             return _LargeMessage(P1b, message.ballot, message.from_slot, message.from_slot)
-    elif isinstance(message, Decisions) and sum(map(len, message.values)) > _LARGE_BYTES:
+    elif type(message) is Decisions and sum(map(len, message.values)) > _LARGE_BYTES:
         return _LargeMessage(Decisions, None, message.first_slot, message.first_slot + len(message.values) - 1)
     return None

@@ -14,7 +14,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, get_args
@@ -35,7 +35,7 @@ from concoord_ray.roles.wire import URGENT, WireMessage, encode
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.rsm.executor import Applied, Executor
-from concoord_ray.rsm.service import Reading, Service
+from concoord_ray.rsm.service import Reading, Service, ToClient
 from concoord_ray.rsm.snapshot import SnapshotFailed, header
 from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 from concoord_ray.storage.files import open_furthest
@@ -142,21 +142,26 @@ class Replies:
         self._has_room = has_room
         self._held: dict[Member, deque[ServiceMessage]] = {}
 
-    def send(self, to: Member, message: ServiceMessage) -> None:
-        """Send a message after the earlier ones, or at once if it is urgent."""
-        held = self._held.get(to)
-        if type(message) in URGENT:
-            self._links.send(to, encode(message), urgent=True)
-        elif held is not None:
-            held.append(message)
-            if len(held) > self._limit:
-                self._links.disconnect(to)
-        elif self._links.has_room(to):
-            self._links.send(to, encode(message))
-        else:
-            self._held[to] = deque((message,))
-            self._crowded(to)
-            self._links.when_room(to, partial(self._go_on, to))
+    def send(self, messages: list[ToClient]) -> None:
+        """Send messages, each after the earlier ones to its client, or at once if it is urgent."""
+        links, is_alone = self._links, len(messages) == 1
+        for to, message in messages:
+            if type(message) in URGENT:
+                links.send(to, encode(message), urgent=True)
+            elif self._held and (held := self._held.get(to)) is not None:
+                held.append(message)
+                if len(held) > self._limit:
+                    links.disconnect(to)
+            else:
+                payload = encode(message)
+                if is_alone and links.send_now(to, payload):
+                    return
+                if links.has_room(to):
+                    links.send(to, payload)
+                else:
+                    self._held[to] = deque((message,))
+                    self._crowded(to)
+                    links.when_room(to, partial(self._go_on, to))
 
     def disconnected(self, client: Member) -> None:
         """Drop the queue of a client whose connection has closed."""
@@ -178,7 +183,8 @@ class Replies:
 logger = logging.getLogger(__name__)
 
 TICK_INTERVAL_S = 0.02
-_FROM_PEERS = (*get_args(ReplicaMessage), *get_args(StateMessage))
+_FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
+_FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
 
 class ReplicaRole:
@@ -284,14 +290,15 @@ class ReplicaRole:
         if service is None:
             return  # Not started yet: peers and clients send again.
         now_s = time.monotonic()
+        message: Any
         for message in messages:
-            if isinstance(message, (Request, Read, KeepAlive)):
-                service.receive_client(source, message, now_s)
-            elif isinstance(message, _FROM_PEERS):
+            if type(message) in _FROM_PEERS:
                 service.receive_peer(source, message, now_s)
+            elif type(message) in _FROM_CLIENTS:
+                service.receive_client(source, message, now_s)
             else:
                 logger.warning("%s: %s is no message for a replica", self.node.me, type(message).__name__)
-        if service.flushes_at_once:
+        if service.flushes_at_once():
             service.flush(now_s, time.time_ns())
         self._perform()
 
@@ -388,7 +395,7 @@ class ReplicaRole:
         if service is None or apply_thread is None:
             return
         replica = service.replica
-        decisions: list[Decided] = []
+        decisions: Sequence[Decided] = ()
         if replica.outputs.send or replica.outputs.decisions:
             outputs = replica.outputs.take()
             decisions = outputs.decisions
@@ -397,20 +404,21 @@ class ReplicaRole:
                 self._coalescer.flush()  # The acceptors can begin while this step ends.
         if service.state.install is not None or service.state.discard_saved:
             self._replace_state(service, apply_thread)
-        if decisions or service.reads:
-            reads, service.reads = service.reads, []
+        if decisions or service.readings.ready:
+            reads, service.readings.ready = service.readings.ready, []
             if self._snapshot_store is not None:
-                self._snapshot_store.schedule.logged(len(decisions), sum(len(value) for _, value in decisions))
-            apply_thread.execute(decisions, reads)
+                for decided in decisions:
+                    self._snapshot_store.schedule.logged(1, len(decided.value))
+            if apply_thread.execute(decisions, reads):
+                return  # ``_executed`` has done the rest.
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
-            for to, message in messages:
-                self._replies.send(to, message)
+            self._replies.send(messages)
             self._coalescer.flush()
-        if not self._flush_is_due and service.wants_flush:
+        if not self._flush_is_due and service.wants_flush():
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._coalescer.run, self.node.fail_stop.step, self._flush)
-        if replica.view is not self._view or replica.is_leader != self._was_leader:
+        if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
             self._tell_standing(replica)
 
     def _replace_state(self, service: Service, apply_thread: ApplyThread) -> None:
@@ -504,11 +512,12 @@ class ReplicaRole:
                 logger.warning("%s: %s", self.node.me, failure)
             self._service.state.failed(failure, time.monotonic())
 
-    def _executed(self, applied: Applied, reads: list[Reply | Reading]) -> None:
+    def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         service = self._service
         if service is None:
             return
-        service.executed(applied, time.monotonic())
+        if applied is not None:
+            service.executed(applied, time.monotonic())
         for reply in reads:
             service.answer(reply)
         self._perform()

@@ -50,7 +50,7 @@ from concoord_ray.rsm.classes import (
     version_of,
     where_used,
 )
-from concoord_ray.rsm.command import PLAIN_TYPES
+from concoord_ray.rsm.command import PLAIN_TYPES, encode_plain
 from concoord_ray.rsm.context import is_out_of_memory
 from concoord_ray.rsm.digest import address
 from concoord_ray.rsm.methods import without_additions
@@ -173,6 +173,9 @@ class ChunkedReader:
 
 
 _PROTOCOL = 5
+#: The first byte of a pair in MessagePack. No pickle begins with it.
+_PAIR = 0x92
+_decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
 
 
 class Reference:
@@ -581,13 +584,26 @@ def encode(value: Any, referred: list[Reference] | None = None, objects: Callabl
 
 
 def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
-    """Pickle a call's arguments: none as no bytes, only positional ones as a tuple, all others as [args, kwargs].
+    """Encode a call's arguments. ``referred`` is as in ``encode``.
 
-    ``referred`` is as in ``encode``.
+    None take no bytes, and numbers and texts go as MessagePack. All others are pickled: as a tuple if they are all
+    positional, else as [args, kwargs].
     """
-    if not kwargs:
-        return encode(args, referred) if args else b""
-    return encode([args, kwargs], referred)
+    if not args and not kwargs:
+        return b""
+    if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
+        try:
+            return encode_plain((args, kwargs))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
+    return encode([args, kwargs] if kwargs else args, referred)
+
+
+def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """Decode what ``encode_arguments`` returned, unless it is a pickle."""
+    if not data:
+        return (), {}
+    return _decode_plain_arguments(data) if data[0] == _PAIR else None
 
 
 def decode_arguments(
@@ -602,8 +618,8 @@ def decode_arguments(
     ``values`` are the pickled values of the placeholders; ``own`` is as in ``Types.makers``. Raises ValueError if the
     caller has another version of a class, and the arguments do not fit the object's.
     """
-    if not data:
-        return (), {}
+    if (plain := plain_arguments(data)) is not None:
+        return plain
     found: _Found = []
     makers = partial(types.makers, own, found)
 

@@ -331,6 +331,10 @@ class Outcome(IntEnum):
     REFUSED = 2
 
 
+#: For the path of every call: up to Python 3.11, looking up a member of an enum takes as long as three calls.
+PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
+
+
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
     """A ``ConcoordError``, by the name of its class."""
 

@@ -9,13 +9,16 @@ alone, which must then stop.
 
 from __future__ import annotations
 
+import functools
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextvars import Context
 from random import Random
-from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
 
 if TYPE_CHECKING:
     from concoord_ray.rsm.wait_queue import Effects
@@ -31,23 +34,32 @@ class Scope(NamedTuple):
     task: str
 
 
-@dataclass(frozen=True, slots=True)
-class Owner:
+class Owner(msgspec.Struct, frozen=True, gc=False):
     """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart."""
 
     session: int
     name: str
     #: The caller's chosen name for ``inspect()``. It does not tell owners apart.
-    label: str | None = field(default=None, compare=False)
+    label: str | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle by arguments: owners are keys of dicts, and must be complete before those are restored."""
-        return Owner, (self.session, self.name, self.label)
+    def __eq__(self, other: object) -> bool:
+        return type(other) is Owner and self.session == other.session and self.name == other.name
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((self.session, self.name))
 
     @property
     def scope(self) -> Scope:
         """The scope that the owner belongs to."""
-        return Scope(self.session, self.name.partition(IN_TASK)[2])
+        return _scope_of(self.session, self.name)
+
+
+@functools.lru_cache(maxsize=4096)
+def _scope_of(session: int, owner: str) -> Scope:
+    return Scope(session, owner.partition(IN_TASK)[2])
 
 
 class CallContext:
@@ -82,6 +94,18 @@ class CallContext:
         if not isinstance(name, str):
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
         self._owner = Owner(self.session, self._caller, name)
+
+    def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        """Run user code as this call, and return its result.
+
+        Context variables begin anew. They (``decimal.getcontext().prec``, for one) belong to a thread, not to the
+        replicated state: a restored replica would compute with another precision.
+        """
+        _current.append(self)
+        try:
+            return Context().run(code, *arguments)
+        finally:
+            _current.pop()
 
     def __repr__(self) -> str:
         return f"<concoord command session={self.session:016x} seq={self.seq} object={self.object_id}>"
@@ -146,31 +170,29 @@ DEPTH = 1000
 #: Recursion limit for pickling up to Python 3.11; later versions have a separate one. It takes some 4 MB of a thread's
 #: 8 MB of stack, so that infinite recursion in a user's ``__getattr__`` still ends in a RecursionError.
 PICKLE_DEPTH = 8000
-#: Maximum number of remembered call paths.
-_WAYS = 1000
-
-_in_use: dict[int, int] = {}
 
 
-class even_stack:  # noqa: N801  # Used as a function, like contextlib's own, which take longer.
-    """Leave exactly ``DEPTH`` calls to the body.
+def even_stack() -> int:
+    """Leave exactly ``DEPTH`` calls to the caller. Return the recursion limit that it must restore afterwards.
 
     How deep a method may recurse depends on how much of the stack its callers use, and what it changed before its
     RecursionError is part of the state. A replica that executes on its event loop would differ from one that uses a
-    thread. So the recursion limit is moved while user code runs, to leave it ``DEPTH`` calls.
+    thread. So the recursion limit is moved while user code runs.
 
-    Python cannot tell how much of the stack is in use: some C calls count, but have no frame. So it is measured by
-    recursion, once for each call path, which the instructions of its frames identify.
+    Frames do not tell how much of the stack is in use, since some C calls count and have none. Python says it only when
+    it refuses a limit: "cannot set the recursion limit to 1 at the recursion depth 17".
     """
+    before = sys.getrecursionlimit()
+    try:
+        sys.setrecursionlimit(1)
+    except RecursionError as refusal:
+        sys.setrecursionlimit(_limit_after(refusal.args[0]))
+    return before
 
-    __slots__ = ("_before",)
 
-    def __enter__(self) -> None:
-        self._before = sys.getrecursionlimit()
-        sys.setrecursionlimit(_used(self._before) + DEPTH)
-
-    def __exit__(self, *_: object) -> None:
-        sys.setrecursionlimit(self._before)
+@functools.cache
+def _limit_after(refusal: str) -> int:
+    return max(map(int, re.findall(r"\d+", refusal))) + DEPTH
 
 
 @contextmanager
@@ -182,39 +204,6 @@ def deep_stack() -> Iterator[None]:
         yield
     finally:
         sys.setrecursionlimit(before)
-
-
-def _used(limit: int) -> int:
-    way = limit
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        way = (way * 31 + frame.f_lasti) & 0xFFFFFFFFFFFF
-        frame = frame.f_back
-    used = _in_use.get(way)
-    if used is None:
-        if len(_in_use) >= _WAYS:
-            _in_use.clear()
-        used = _in_use[way] = limit - _unwatched_room()
-    return used
-
-
-def _unwatched_room() -> int:
-    """Measure without profiler and debugger, which would fail at the very end of the stack."""
-    profiler, tracer = sys.getprofile(), sys.gettrace()
-    sys.setprofile(None)
-    sys.settrace(None)
-    try:
-        return _room() + 1
-    finally:
-        sys.settrace(tracer)
-        sys.setprofile(profiler)
-
-
-def _room() -> int:
-    try:
-        return _room() + 1
-    except RecursionError:
-        return 0
 
 
 # Memory.

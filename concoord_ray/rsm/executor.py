@@ -11,10 +11,12 @@ granted however short the call's timeout was.
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
+
+import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.errors import (
@@ -34,6 +36,7 @@ from concoord_ray.rsm import snapshot
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import (
     NO_SLOT_AFTER,
+    PLAIN,
     Acknowledge,
     Batch,
     Call,
@@ -66,7 +69,7 @@ from concoord_ray.rsm.context import CallContext, Owner, Scope, entered, even_st
 from concoord_ray.rsm.digest import DigestReport, ObjectDigest, ReplyDigests, digest, in_turn, reply_digest
 from concoord_ray.rsm.inspection import SessionUses, Uses, uses
 from concoord_ray.rsm.objects import Kind, ObjectTable, no_such, raised, refuse, run, value
-from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Keepers, Session
+from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Keepers, Session, candidates
 from concoord_ray.rsm.wait_queue import PARKED, Alarm, Primitive, ReadOnlyEffects, Timers, Waiter, has_run
 
 # Answers to withdrawn calls.
@@ -117,8 +120,7 @@ _SMALL_BYTES = 1 << 10
 _MOST_CROWDED = 1000
 
 
-@dataclass(slots=True)
-class Applied:
+class Applied(msgspec.Struct, gc=False):
     """The results of applying slots."""
 
     #: Every slot below this one is applied.
@@ -126,16 +128,16 @@ class Applied:
     time_ns: int = 0
     #: The ensemble time of the next deadline; None if there is none.
     next_deadline_ns: int | None = None
-    replies: list[Reply] = field(default_factory=list)
+    replies: list[Reply] = []
     #: The size that users asked for, None if they never did.
     size: Size | None = None
     #: The slot of their last ``Resize``, -1 if there was none.
     resized_slot: int = -1
     #: This replica's digests at the checkpoints among these slots.
-    checkpoints: list[DigestReport] = field(default_factory=list)
+    checkpoints: list[DigestReport] = []
     #: Sessions opened, as (id, lease in ns), and sessions ended.
-    opened: list[tuple[int, int]] = field(default_factory=list)
-    ended: list[int] = field(default_factory=list)
+    opened: list[tuple[int, int]] = []
+    ended: list[int] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
 
@@ -154,6 +156,8 @@ class Calls:
     def __init__(self, ensemble: str, config: Config, generation: int) -> None:
         self._config = config
         self._max_payload_bytes = config.max_payload_bytes
+        #: While the kept answers have less than this, no session has too many.
+        self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
         self.time_ns = 0
         self.wall_ns = 0
         self.next_slot = 0
@@ -186,7 +190,8 @@ class Calls:
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
         applied.next_deadline_ns = self._timers.next_deadline_ns()
         applied.size, applied.resized_slot = self.size, self.resized_slot
-        applied.crowded = self._crowded()
+        if self._kept_bytes >= self._few_bytes:
+            applied.crowded = self._crowded()
         return applied
 
     # Answers.
@@ -198,9 +203,11 @@ class Calls:
             self._applied.replies.append(as_reply(entry, answer))
 
     def _keep(self, session: Session, seq: int, answer: Answer) -> None:
-        answer = self._bounded(session, seq, answer)
+        size = len(answer.payload)
+        if size >= _SMALL_BYTES or size > self._max_payload_bytes:
+            answer = self._bounded(session, seq, answer)
         if self._grants and (grants := self._grants.pop((session.id, seq), ())):
-            answer = answer._replace(grants=tuple(grants))
+            answer = Answer(answer.outcome, answer.payload, tuple(grants))
         self._kept_bytes += session.keep(seq, answer)
         self._applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload))
 
@@ -215,23 +222,22 @@ class Calls:
             return False
         given_up: dict[int, Waiter] = {}
         for first, last in acks:
-            is_short = last - first < len(parked)
-            for seq in range(first, last + 1) if is_short else parked:
-                if first <= seq <= last and seq in parked:
+            for seq in candidates(parked, first, last):
+                if seq in parked:
                     given_up[seq] = parked[seq]
+        if not given_up:
+            return False
         self._withdraw(given_up.values())
         for seq in given_up:
             self._give_back(self._grants.pop((session.id, seq), ()))
             told = cancelled()
             self._applied.replies.append(Reply(session.id, seq, told.outcome, told.payload))
-        return bool(given_up)
+        return True
 
     # Bounds. Replicated state and the log alone decide which calls are refused, so every replica refuses the same.
 
-    def _refusal(self, session: Session) -> Answer | None:
-        """Return why the session's calls are refused in this slot, None if they are not."""
-        if session.id not in self._refusing:
-            return None
+    def _refusal(self) -> Answer:
+        """Return the answer to the calls of a session that is refused in this slot."""
         config = self._config
         text = (
             f"Too many results are kept because their callers have not said that they have them: for this process "
@@ -247,8 +253,6 @@ class Calls:
         Result sizes differ between replicas, so this takes effect only once the leader has put it into a batch.
         """
         config, sessions = self._config, self._sessions
-        if self._kept_bytes < min(config.max_unacknowledged_bytes, config.max_kept_bytes):
-            return ()
         limit = config.max_unacknowledged_bytes
         if self._kept_bytes >= config.max_kept_bytes:  # Those that use more than half of their share.
             limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
@@ -271,7 +275,7 @@ class Calls:
                 f"bytes of results already that their callers have not said to have. Take those of fewer calls at a "
                 f"time, and look at the object before a retry."
             )
-            return answer if size < _SMALL_BYTES else refuse(OutcomeUnknown(text))
+            return refuse(OutcomeUnknown(text))
         return answer
 
     # Sessions.
@@ -489,7 +493,7 @@ def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTo
 
 def as_reply(entry: Entry, answer: Answer) -> Reply:
     """Return an answer as the reply to an entry."""
-    return Reply(entry.session, entry.seq, Outcome(answer.outcome), answer.payload)
+    return Reply(entry.session, entry.seq, answer.outcome, answer.payload)
 
 
 #: The attributes that a snapshot holds; the others begin anew with each slot, or are for ``take_applied``. Objects come
@@ -519,6 +523,7 @@ STATE = (
 #: Maximum number of objects that a checkpoint compares, and of nodes in each.
 _CHECKPOINT_OBJECTS = 64
 _CHECKPOINT_NODES = 500
+_OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 
 class Executor(Calls):
@@ -548,13 +553,18 @@ class Executor(Calls):
         self._refusing = batch.crowded
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
-        self.time_ns = max(self.time_ns, batch.stamp_ns)
-        self.wall_ns = max(self.wall_ns, batch.wall_ns)
-        with even_stack():
+        if batch.stamp_ns > self.time_ns:
+            self.time_ns = batch.stamp_ns
+        if batch.wall_ns > self.wall_ns:
+            self.wall_ns = batch.wall_ns
+        recursion_limit = even_stack()
+        try:
             if self._fire_timers():
                 self._run_ready(None)
             for entry in batch.entries:
                 self._apply_entry(entry)
+        finally:
+            sys.setrecursionlimit(recursion_limit)
         self.stop_sign = batch.stop_sign or self.stop_sign
         self.next_slot = slot + 1
         if self.next_slot - self._checkpoint_slot >= self._config.checkpoint_interval_slots:
@@ -606,7 +616,7 @@ class Executor(Calls):
         elif entry.seq < 1:
             text = f"A session numbers its commands from 1; this one has the number {entry.seq}."
             self._applied.replies.append(as_reply(entry, refuse(ProtocolViolation(text))))
-        elif isinstance(command, Acknowledge):
+        elif type(command) is Acknowledge:
             # The reply is not kept, since nothing depends on it.
             self._kept_bytes -= session.acknowledge(((entry.seq, entry.seq),))
             self._applied.replies.append(as_reply(entry, value(None)))
@@ -621,7 +631,8 @@ class Executor(Calls):
                 task = Owner(session.id, command.owner).scope.task
                 if task in session.ended_tasks:
                     self._end_task(session, task)
-            self._run_ready(command.object_id if isinstance(command, Call) else None)
+            if self._objects.has_waiting():
+                self._run_ready(command.object_id if isinstance(command, Call) else None)
 
     def _apply_outside(self, entry: Entry, command: Command) -> None:
         """Execute a command that needs no session. Refuse any other: its session has ended."""
@@ -642,7 +653,7 @@ class Executor(Calls):
 
     def _run_ready(self, object_id: int | None) -> None:
         """Run the guarded calls that a command has made ready, until no guard of a waiting call holds."""
-        affected = dict.fromkeys(self._objects.may_be_ready(object_id)) if self._objects.has_waiting else {}
+        affected = dict.fromkeys(self._objects.may_be_ready(object_id))
         while affected:
             first = next(iter(affected))
             ran = self._objects.run_ready(first, self._resume)
@@ -651,7 +662,7 @@ class Executor(Calls):
                 continue
             waiter, method, result = ran
             session = self._sessions[waiter.session]
-            answer = self._finish(session, waiter.seq, (waiter.object_id, method), result)
+            answer = self._finish(session, waiter.seq, waiter.object_id, method, result)
             if answer is not None:
                 self._keep(session, waiter.seq, answer)
             affected.update(dict.fromkeys(self._objects.may_be_ready(first)))
@@ -663,12 +674,11 @@ class Executor(Calls):
     def _execute(self, session: Session, entry: Entry, command: Command) -> Answer | None:
         """Execute a command seen for the first time. Returns None if its call is parked."""
         if isinstance(command, Call):
-            refusal = self._refusal(session)
-            if refusal is not None and not self._objects.gives_back(command):
-                return refusal
+            if session.id in self._refusing and not self._objects.gives_back(command):
+                return self._refusal()
             context = CallContext(self, session.id, entry.seq, command.owner, command.object_id)
             result = self._objects.call(context, command)
-            return self._finish(session, entry.seq, (command.object_id, command.method), result)
+            return self._finish(session, entry.seq, command.object_id, command.method, result)
         if isinstance(command, Create):
             return self._create(session, entry, command)
         if isinstance(command, Delete):
@@ -693,12 +703,8 @@ class Executor(Calls):
             return self._end_other(command)
         return refuse(ProtocolViolation(f"{type(command).__name__} is not a command for the log."))
 
-    def _finish(self, session: Session, seq: int, called: tuple[int, str], result: Any) -> Answer | None:
-        """Return the answer to a call that has run, or None if it is parked or answered already.
-
-        ``called`` is (object id, method).
-        """
-        object_id, method = called
+    def _finish(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
+        """Return the answer to a call that has run, or None if it is parked or answered already."""
         waiter = session.parked.get(seq)
         if seq in session.answers:
             self._grants.pop((session.id, seq), None)
@@ -714,10 +720,13 @@ class Executor(Calls):
                 return raised(RuntimeError(text))
         # Not isinstance: that would run code of the result's class, which may be a user's.
         answer = result if type(result) is Answer else self._objects.result(object_id, result)
-        # An answer that was pickled already is compared by outcome alone: pickles of equal values differ.
-        is_opaque = type(result) is Answer and answer.outcome is not Outcome.PLAIN
-        said = b"" if is_opaque else reply_digest(answer.outcome, answer.payload, result, seed=self.next_slot)
-        self._replies.add(self._objects.class_name(object_id), method, bytes((answer.outcome,)) + said)
+        if answer.outcome is PLAIN:
+            said = answer.payload
+        elif answer is result:  # It was pickled already, and pickles of equal values differ: only the outcome counts.
+            said = b""
+        else:
+            said = reply_digest(answer.outcome, answer.payload, result, seed=self.next_slot)
+        self._replies.add(self._objects.class_name(object_id), method, _OUTCOME_BYTES[answer.outcome] + said)
         return answer
 
     def _create(self, session: Session, entry: Entry, command: Create) -> Answer:
@@ -855,27 +864,29 @@ class Executor(Calls):
             command = decode_command(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
-        if isinstance(command, Lookup):
-            info = self._objects.find(command.name)
-            return as_reply(entry, no_such(command.name) if info is None else value(info))
-        if isinstance(command, ListObjects):
-            return as_reply(entry, value(self._objects.named()))
         effects = ReadOnlyEffects(self)
-        context = CallContext(effects, entry.session, entry.seq, "", 0)
-        result: Any
-        if isinstance(command, ListUses):
-            result = run(context, lambda: self._uses(command))
-        elif isinstance(command, DescribeObject):
-            result = run(context, lambda: self._objects.describe(command, self._sessions.values()))
-        elif isinstance(command, Call) and self._objects.is_readonly(command.object_id, command.method):
+        if type(command) is Call and self._objects.is_readonly(command.object_id, command.method):
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             result = self._objects.call(context, command)
         else:
-            text = f"{type(command).__name__} cannot be read outside the log."
-            return as_reply(entry, refuse(ProtocolViolation(text)))
+            context = CallContext(effects, entry.session, entry.seq, "", 0)
+            result = run(context, self._look_up, (command,))
         if effects.saw_time and self._stamped_slot < since_slot:
             return None
         return as_reply(entry, result if type(result) is Answer else self._objects.result(context.object_id, result))
+
+    def _look_up(self, command: Command) -> bytes | Answer:
+        """Answer a read that is no call of a method."""
+        if isinstance(command, Lookup):
+            info = self._objects.find(command.name)
+            return no_such(command.name) if info is None else value(info)
+        if isinstance(command, ListObjects):
+            return value(self._objects.named())
+        if isinstance(command, ListUses):
+            return self._uses(command)
+        if isinstance(command, DescribeObject):
+            return self._objects.describe(command, self._sessions.values())
+        return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
 
     def _uses(self, command: ListUses) -> bytes | Answer:
         if command.session:

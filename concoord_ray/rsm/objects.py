@@ -25,6 +25,7 @@ from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.rsm import codec
 from concoord_ray.rsm.codec import encode_exception
 from concoord_ray.rsm.command import (
+    PLAIN,
     PLAIN_TYPES,
     About,
     Call,
@@ -57,6 +58,9 @@ _IN_CALLER = int(MethodFlag.IN_CALLER)
 _GUARDED = int(MethodFlag.GUARDED)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _PROPERTY = int(MethodFlag.PROPERTY)
+
+#: The most common answers.
+_NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(True))
 
 
 @dataclass(slots=True)
@@ -233,22 +237,8 @@ class ObjectTable:
         if record is None:
             return refuse(NoSuchObject(f"The object with id {command.object_id} does not exist, or was deleted."))
         context.method = command.method
-        if not record.info.methods.get(command.method, 0) & _GUARDED:
-            return self._invoke(record, context, command)
-
-        def enter() -> Any:
-            given: list[int] = []
-            condition = record.guards.condition(command, sees_arguments=_guard_of(record, command).sees_arguments)
-            with self._reading(record):
-                must_wait = record.guards.waits(condition) or not self._guard_holds(record, command, given)
-            if must_wait:
-                parked = record.guards.park(command, condition)
-                self._link(record.info.object_id, given)  # A change of these may make the guard hold.
-                self._waiting[record.info.object_id] = None
-                return parked
-            return self._invoke(record, context, command)
-
-        return run(context, enter)
+        is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
+        return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
 
     def result(self, object_id: int, result: Any) -> Answer:
         """Return the result of an object's method as an answer; replicated objects in it become handles."""
@@ -268,38 +258,45 @@ class ObjectTable:
     def _invoke(self, record: _Object, context: CallContext, command: Call) -> Any:
         method = command.method
         flags = record.info.methods.get(method)
-
-        def invoke() -> Any:
-            if flags is None and method in _SHOWN:
-                return _SHOWN[method](record.instance)
-            if flags is None or flags & _IN_CALLER:
-                raise AttributeError(f"{record.info.class_name!r} object has no public method {method!r}")
-            if flags & _PROPERTY:
-                return getattr(record.instance, method)
-            positional: tuple[Any, ...] = ()
-            keywords: dict[str, Any] = {}
-            given: list[int] = []
-            if command.args:
-                positional, keywords = self._arguments(record, command, given)
-                if given and not flags & _READONLY:  # Reads keep nothing, and run on the leader alone.
-                    self._link(record.info.object_id, given)
-            context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
-            bound = getattr(record.instance, method)
-            if flags & _TAKES_COMMAND:
-                positional = with_command(bound, positional, keywords, context)
-            result = bound(*positional, **keywords)
-            if method in OPERATORS:
-                return _sendable(record.instance, method, result)
-            return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
-
-        return run(context, invoke)
+        if flags is None and method in _SHOWN:
+            return _SHOWN[method](record.instance)
+        if flags is None or flags & _IN_CALLER:
+            raise AttributeError(f"{record.info.class_name!r} object has no public method {method!r}")
+        if flags & _PROPERTY:
+            return getattr(record.instance, method)
+        positional: tuple[Any, ...] = ()
+        keywords: dict[str, Any] = {}
+        given: list[int] = []
+        if command.args:
+            positional, keywords = self._arguments(record, command, given)
+            if given and not flags & _READONLY:  # Reads keep nothing, and run on the leader alone.
+                self._link(record.info.object_id, given)
+        context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
+        bound = getattr(record.instance, method)
+        if flags & _TAKES_COMMAND:
+            positional = with_command(bound, positional, keywords, context)
+        result = bound(*positional, **keywords)
+        if method in OPERATORS:
+            return _sendable(record.instance, method, result)
+        return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
 
     # Guards.
 
-    @property
+    def _invoke_or_park(self, record: _Object, context: CallContext, command: Call) -> Any:
+        given: list[int] = []
+        condition = record.guards.condition(command, sees_arguments=_guard_of(record, command).sees_arguments)
+        with self._reading(record):
+            must_wait = record.guards.waits(condition) or not self._guard_holds(record, command, given)
+        if not must_wait:
+            return run(context, self._invoke, (record, context, command))
+        parked = record.guards.park(command, condition)
+        self._link(record.info.object_id, given)  # A change of these may make the guard hold.
+        self._waiting[record.info.object_id] = None
+        return parked
+
     def has_waiting(self) -> bool:
-        """Whether guarded calls wait in any object."""
-        return bool(self._waiting)
+        """Return whether guarded calls wait in any object."""
+        return len(self._waiting) > 0
 
     def may_be_ready(self, object_id: int | None) -> list[int]:
         """Return the objects whose guarded calls may be ready after a command on one object, or (None) on any."""
@@ -326,7 +323,9 @@ class ObjectTable:
         if ready is None:
             return None
         context = context_of(ready.waiter)
-        result = raised(ready.error) if ready.error is not None else self._invoke(record, context, ready.call)
+        result = (
+            run(context, self._invoke, (record, context, ready.call)) if ready.error is None else raised(ready.error)
+        )
         return ready.waiter, ready.call.method, result
 
     def _reading(self, record: _Object) -> entered:
@@ -343,6 +342,8 @@ class ObjectTable:
 
     def _arguments(self, record: _Object, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the arguments of a call, and append the ids of the objects among them to ``given``."""
+        if (plain := codec.plain_arguments(call.args)) is not None:
+            return plain
         own = self._classes[record.class_id].own
         return codec.decode_arguments(call.args, self._resolver(given), self.types, call.values, own)
 
@@ -448,15 +449,10 @@ def _guard_of(record: _Object, call: Call) -> Guard:
     return guard_of(getattr(record.instance, call.method))
 
 
-def run(context: CallContext, code: Callable[[], Any]) -> Any:
-    """Run user code in a context. An exception becomes an ``Answer``.
-
-    Context variables begin anew with each call. They (``decimal.getcontext().prec``, for one) belong to a thread, not
-    to the replicated state: a restored replica would compute with another precision.
-    """
+def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ...] = ()) -> Any:
+    """Run user code in a context. An exception becomes an ``Answer``."""
     try:
-        with entered(context):
-            return Context().run(code)
+        return context.run(code, arguments)
     except BaseException as error:  # An exception is an answer too.
         if is_out_of_memory(error):
             raise
@@ -465,9 +461,15 @@ def run(context: CallContext, code: Callable[[], Any]) -> Any:
 
 def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
     """Return a result as an answer: a TypeError if it cannot be pickled. ``objects`` are as for ``codec.encode``."""
-    plain = _plain(result)
-    if plain is not None:
-        return Answer(Outcome.PLAIN, plain)
+    if result is None:
+        return _NONE
+    if result is True:
+        return _TRUE
+    if type(result) in PLAIN_TYPES:
+        try:
+            return Answer(PLAIN, encode_plain(result))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
     try:
         return Answer(Outcome.VALUE, codec.encode(result, objects=objects))
     except BaseException as error:  # Pickling runs user code, which may raise anything.
@@ -478,16 +480,6 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
             return raised(TypeError("a replicated method cannot be async: calls are executed one after another"))
         said = codec.said(error)
         return raised(TypeError(f"the method's result cannot be pickled: {type(error).__name__}: {said}"))
-
-
-def _plain(result: Any) -> bytes | None:
-    """Return the result as MessagePack, None if it has no such form."""
-    if type(result) not in PLAIN_TYPES:
-        return None
-    try:
-        return encode_plain(result)
-    except (OverflowError, UnicodeEncodeError):  # Pickle can express these.
-        return None
 
 
 def raised(error: BaseException) -> Answer:

@@ -16,14 +16,28 @@ Invariants:
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from dataclasses import dataclass
+from itertools import accumulate
+from math import floor
+
+import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
-from concoord_ray.paxos.messages import Heartbeat, Member, Message, Role, SnapshotChunk, SnapshotComing, SnapshotPull
+from concoord_ray.paxos.messages import (
+    Heartbeat,
+    Member,
+    Message,
+    P2b,
+    Pong,
+    Role,
+    SnapshotChunk,
+    SnapshotComing,
+    SnapshotPull,
+)
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.rsm.command import (
     Batch,
@@ -52,6 +66,7 @@ _ACK_BYTES = 18
 
 _MAX_BATCH_COMMANDS = 4096
 _MAX_BATCH_BYTES = 4 << 20
+_MAX_BYTES_IN_FLIGHT = 16 << 20
 
 
 def size_of(entry: Entry) -> int:
@@ -70,52 +85,49 @@ class Backlog:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._limit_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
-        self._waiting: deque[Entry] = deque()
+        #: The entries that wait to be proposed, and their size.
+        self.waiting: list[Entry] = []
+        self._waiting_bytes = 0
         self._taken = 0
         self._taken_bytes = 0
         #: Proposed and not applied, as (slot, number of entries, size).
         self._proposed: deque[tuple[int, int, int]] = deque()
 
-    def __bool__(self) -> bool:
-        """Whether entries wait to be proposed."""
-        return bool(self._waiting)
-
-    @property
     def is_full(self) -> bool:
-        """Whether clients' commands must be refused for now."""
+        """Return whether clients' commands must be refused for now."""
         config = self._config
         return self._taken >= config.max_queued_commands or self._taken_bytes >= config.max_queued_bytes
 
-    def take(self, entry: Entry) -> None:
-        """Add an entry. The ensemble's own are added even if the backlog is full."""
-        self._waiting.append(entry)
+    def take(self, entry: Entry, size_bytes: int) -> None:
+        """Add an entry of this ``size_of``. The ensemble's own are added even if the backlog is full."""
+        self.waiting.append(entry)
+        self._waiting_bytes += size_bytes
         self._taken += 1
-        self._taken_bytes += size_of(entry)
+        self._taken_bytes += size_bytes
 
-    def next_batch(self) -> tuple[Entry, ...]:
-        """Remove and return the entries for the next slot: as many as the limits allow, and at least one."""
-        waiting = self._waiting
-        entries: list[Entry] = []
-        size = 0
-        while waiting and len(entries) < _MAX_BATCH_COMMANDS:
-            size += size_of(waiting[0])
-            if entries and size > self._limit_bytes:
-                break
-            entries.append(waiting.popleft())
+    def next_batch(self, slot: int) -> tuple[Entry, ...]:
+        """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
+        entries, size_bytes = self.waiting, self._waiting_bytes
+        if len(entries) <= _MAX_BATCH_COMMANDS and size_bytes <= self._limit_bytes:
+            self.waiting = []
+        else:
+            sizes = list(accumulate(map(size_of, entries[:_MAX_BATCH_COMMANDS])))
+            count = max(1, bisect_right(sizes, self._limit_bytes))
+            entries, self.waiting, size_bytes = entries[:count], entries[count:], sizes[count - 1]
+        self._waiting_bytes -= size_bytes
+        self._proposed.append((slot, len(entries), size_bytes))
         return tuple(entries)
 
-    def proposed(self, slot: int, entries: tuple[Entry, ...]) -> None:
-        """Record that these entries were proposed in a slot."""
-        self._proposed.append((slot, len(entries), sum(map(size_of, entries))))
-
-    def in_flight_bytes(self, decided_below: int) -> int:
-        """Return the size of what is proposed in slots from ``decided_below`` on."""
+    def has_window(self, decided_below: int) -> bool:
+        """Return whether less than ``_MAX_BYTES_IN_FLIGHT`` is proposed in slots from ``decided_below`` on."""
+        if self._taken_bytes < _MAX_BYTES_IN_FLIGHT:
+            return True
         size = 0
         for slot, _, size_bytes in reversed(self._proposed):
             if slot < decided_below:
                 break
             size += size_bytes
-        return size
+        return size < _MAX_BYTES_IN_FLIGHT
 
     def applied(self, below: int) -> None:
         """Stop counting entries in slots below this one, which are applied."""
@@ -126,9 +138,9 @@ class Backlog:
 
     def clear(self) -> None:
         """Forget everything, because another replica leads."""
-        self._waiting.clear()
+        self.waiting.clear()
         self._proposed.clear()
-        self._taken = self._taken_bytes = 0
+        self._taken = self._taken_bytes = self._waiting_bytes = 0
 
 
 Key = tuple[int, int]
@@ -141,7 +153,7 @@ _AT_ONCE_AT_FIRST = 8
 _READ_RESULTS_BYTES = 32 << 20
 
 
-class Reading(NamedTuple):
+class Reading(msgspec.Struct, frozen=True, gc=False):
     """A read that a leader has accepted and not answered."""
 
     entry: Entry
@@ -149,13 +161,12 @@ class Reading(NamedTuple):
     since_slot: int = -1
 
 
-@dataclass(slots=True)
-class _Round:
+class _Round(msgspec.Struct, frozen=True, gc=False):
     """Reads that wait for one confirmation round, and then for the barrier."""
 
     nonce: int
     barrier: int
-    readings: list[Reading] = field(default_factory=list)
+    readings: list[Reading]
 
 
 class Readings:
@@ -196,27 +207,25 @@ class Readings:
         #: Past the barrier, waiting for their turn.
         self._turn: deque[Reading] = deque()
         #: Reads that asked for a time that is not in the log yet.
-        self._early: list[Reading] = []
+        self.early: list[Reading] = []
         #: Given to the executor, and not answered.
         self._running: set[Key] = set()
-        self._sizes: dict[Key, int] = {}
+        #: The size of every read that is not answered.
+        self.unanswered: dict[Key, int] = {}
         self._bytes = 0
+        #: The estimated size of a result, and how many reads may therefore run at once.
         self._result_bytes = _READ_RESULTS_BYTES / _AT_ONCE_AT_FIRST
+        self._at_once = _AT_ONCE_AT_FIRST
         #: No client has room for the results of the reads in ``_turn``.
         self._is_stuck = False
 
-    def __len__(self) -> int:
-        return len(self._sizes)
-
-    @property
     def is_full(self) -> bool:
-        """Whether further reads must be refused for now."""
+        """Return whether further reads must be refused for now."""
         config = self._config
-        return len(self._sizes) >= config.max_queued_commands or self._bytes >= config.max_queued_bytes
+        return len(self.unanswered) >= config.max_queued_commands or self._bytes >= config.max_queued_bytes
 
-    @property
     def wants_flush(self) -> bool:
-        """Whether ``advance`` would make progress."""
+        """Return whether ``advance`` would make progress."""
         if self._turn and len(self._running) < self._at_once and not self._is_stuck:
             return True
         if self._confirmed and self._confirmed[0].barrier <= self._replica.learner.next_slot:
@@ -225,44 +234,40 @@ class Readings:
             return bool(self._waiting) and self._replica.may_confirm
         return self._replica.confirmed_nonce >= self._confirming.nonce
 
-    @property
     def flushes_at_once(self) -> bool:
-        """Whether reads wait for a confirmation round, and none is under way; or one has ended."""
+        """Return whether reads wait for a confirmation round, and none is under way; or one has ended."""
         if self._confirming is not None:
             return self._replica.confirmed_nonce >= self._confirming.nonce
         return bool(self._waiting) and self._replica.may_confirm
 
-    @property
-    def needed_slot(self) -> int:
-        """Reads that asked for the time need a stamp in this slot or a later one; -1 if there are none."""
-        return max([reading.since_slot for reading in self._early]) if self._early else -1
-
-    def take(self, entry: Entry) -> None:
+    def take(self, entry: Entry, size_bytes: int) -> None:
         """Add a read."""
         self._waiting.append(Reading(entry, self._replica.leader.next_slot))
-        size = self._sizes[entry.session, entry.seq] = size_of(entry)
-        self._bytes += size
+        self.unanswered[entry.session, entry.seq] = size_bytes
+        self._bytes += size_bytes
 
     def answered(self, key: Key, result_bytes: int) -> None:
         """Record that a call was answered. Calls that are not reads are ignored."""
-        size = self._sizes.pop(key, None)
+        size = self.unanswered.pop(key, None)
         if size is not None:
             self._bytes -= size
             self._running.discard(key)
-            self._result_bytes = max(result_bytes, _FORGETTING * self._result_bytes, 1.0)
+            if self._at_once < _AT_ONCE or result_bytes > self._result_bytes:
+                self._result_bytes = max(result_bytes, _FORGETTING * self._result_bytes, 1.0)
+                self._at_once = max(1, min(_AT_ONCE, int(_READ_RESULTS_BYTES / self._result_bytes)))
 
     def too_early(self, reading: Reading) -> None:
         """Keep a read that asked for the time, to run it again once that is logged."""
         key = reading.entry.session, reading.entry.seq
-        if key in self._sizes:
+        if key in self.unanswered:
             self._running.discard(key)
-            self._early.append(reading)
+            self.early.append(reading)
 
     def applied(self, next_slot: int) -> None:
         """Let reads run that waited for the time in a slot below this one."""
-        if self._early:
-            self._turn.extend(reading for reading in self._early if reading.since_slot < next_slot)
-            self._early = [reading for reading in self._early if reading.since_slot >= next_slot]
+        if self.early:
+            self._turn.extend(reading for reading in self.early if reading.since_slot < next_slot)
+            self.early = [reading for reading in self.early if reading.since_slot >= next_slot]
             self._is_stuck = False
 
     def room(self) -> None:
@@ -278,7 +283,8 @@ class Readings:
         while self._confirmed and self._confirmed[0].barrier <= replica.learner.next_slot:
             self._turn.extend(self._confirmed.popleft().readings)
             self._is_stuck = False
-        self._release()
+        if self._turn and not self._is_stuck:
+            self._release()
         if self._waiting and self._confirming is None and replica.may_confirm:
             barrier = replica.read_barrier
             self._confirming = _Round(replica.confirm(now_s), barrier, self._waiting)
@@ -290,46 +296,38 @@ class Readings:
         self._confirming = None
         self._confirmed.clear()
         self._turn.clear()
-        self._early.clear()
-        self._sizes.clear()
+        self.early.clear()
+        self.unanswered.clear()
         self._running.clear()
         self._bytes = 0
         self.ready.clear()
 
-    @property
-    def _at_once(self) -> int:
-        return max(1, min(_AT_ONCE, int(_READ_RESULTS_BYTES / self._result_bytes)))
-
     def _release(self) -> None:
         """Let as many reads run as may, but for those whose clients have no room."""
-        if self._is_stuck or not self._turn:
-            return
-        at_once = self._at_once
-        for _ in range(len(self._turn)):
-            if len(self._running) >= at_once:
+        turn, left = self._turn, len(self._turn)
+        while left > 0:
+            if len(self._running) >= self._at_once:
                 return
-            reading = self._turn.popleft()
+            left -= 1
+            reading = turn.popleft()
             key = reading.entry.session, reading.entry.seq
-            if key not in self._sizes:  # Answered by a run from an earlier leadership of this replica.
+            if key not in self.unanswered:  # Answered by a run from an earlier leadership of this replica.
                 continue
             if self._may_answer(key):
                 self._running.add(key)
                 self.ready.append(reading)
             else:
-                self._turn.append(reading)
-        self._is_stuck = bool(self._turn)
+                turn.append(reading)
+        self._is_stuck = len(turn) > 0
 
 
 #: Heartbeat intervals within which a majority of the acceptors must have answered.
 _HEARD_HEARTBEATS = 5
-_MAX_BYTES_IN_FLIGHT = 16 << 20
+_CLIENT = Role.CLIENT
 
 
-class ToClient(NamedTuple):
-    """A message for a client or gateway."""
-
-    to: Member
-    message: ServiceMessage
+#: A client or gateway, and a message for it.
+ToClient = tuple[Member, ServiceMessage]
 
 
 @dataclass(slots=True)
@@ -357,7 +355,8 @@ class Service:
         self._routes: dict[tuple[int, int], list[Member]] = {}
         self._backlog = Backlog(config)
         self._leases: dict[int, _Lease] = {}
-        self._readings = Readings(replica, config, self._may_answer)
+        #: The role takes the reads that are ``ready`` from here.
+        self.readings = Readings(replica, config, self._may_answer)
         #: Clients whose connections have no room for more messages.
         self._crowded: set[Member] = set()
         #: Sessions with too many unacknowledged results.
@@ -372,50 +371,36 @@ class Service:
         #: Every slot below this one is applied here.
         self.applied_slot = 0
 
-    @property
     def wants_flush(self) -> bool:
-        """Whether ``flush`` has something to propose, or reads to move on."""
-        if self._backlog and self._has_window:
+        """Return whether ``flush`` has something to propose, or reads to move on."""
+        if self._backlog.waiting and self._has_window():
             return True
-        return bool(self._readings) and (self._readings.wants_flush or self._reads_need_time)
+        if not self.readings.unanswered:
+            return False
+        return self.readings.wants_flush() or self._reads_need_time()
 
-    @property
     def flushes_at_once(self) -> bool:
-        """Whether to call ``flush`` now, not at the end of the loop's turn, since waiting would make no larger batch.
+        """Return whether to ``flush`` now, not at the end of the loop's turn, since waiting would batch no more.
 
         That is so if no slot or confirmation round is under way, whose end would bring more commands or reads.
         """
-        leader = self.replica.leader
-        if self._backlog:
-            return leader.may_propose and leader.slots_in_flight == 0
-        return self._readings.flushes_at_once
+        if self._backlog.waiting:
+            return self.replica.leader.has_window(1)
+        return self.readings.flushes_at_once() if self.readings.unanswered else False
 
-    @property
     def _has_window(self) -> bool:
-        """Whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth."""
-        config, leader = self._config, self.replica.leader
-        if not leader.may_propose or leader.slots_in_flight >= config.max_slots_in_flight:
-            return False
-        return self._backlog.in_flight_bytes(self.replica.learner.next_slot) < _MAX_BYTES_IN_FLIGHT
+        """Return whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth."""
+        return self._may_stamp() and self._backlog.has_window(self.replica.learner.next_slot)
 
-    @property
     def _reads_need_time(self) -> bool:
-        """Whether reads wait for a stamp that was not proposed yet. A full log accepts no slots for them either."""
-        return self._readings.needed_slot > self._stamped_slot and self._may_stamp and not self._log_is_full()
+        """Return whether reads wait for a stamp that was not proposed yet. A full log takes none for them either."""
+        if not self.readings.early:
+            return False
+        needed_slot = max(reading.since_slot for reading in self.readings.early)
+        return needed_slot > self._stamped_slot and self._may_stamp() and not self._log_is_full()
 
-    @property
     def _may_stamp(self) -> bool:
-        leader = self.replica.leader
-        return leader.may_propose and leader.slots_in_flight < self._config.max_slots_in_flight
-
-    @property
-    def reads(self) -> list[Reading]:
-        """Reads to execute after every decision now in ``replica.outputs``, for the role to take."""
-        return self._readings.ready
-
-    @reads.setter
-    def reads(self, left: list[Reading]) -> None:
-        self._readings.ready = left
+        return self.replica.leader.has_window(self._config.max_slots_in_flight)
 
     def crowded(self, client: Member) -> None:
         """Make no results for the client until it has room: its connection is full."""
@@ -424,13 +409,17 @@ class Service:
     def has_room(self, client: Member) -> None:
         """Make results for the client again."""
         self._crowded.discard(client)
-        self._readings.room()
+        self.readings.room()
 
     # Events.
 
     def receive_peer(self, source: Member, message: Message | StateMessage, now_s: float) -> None:
         """Handle a message from an acceptor or another replica."""
-        if isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt)):
+        if type(message) is P2b or type(message) is Pong:
+            self.replica.receive(source, message, now_s)
+            if self.replica.leader.is_leading:  # No such answer begins a leadership, so nothing has changed.
+                return
+        elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt)):
             self.state.receive(source, message, now_s)
         else:
             self.replica.receive(source, message, now_s)
@@ -462,22 +451,20 @@ class Service:
         if self.state.halted and isinstance(message, (Request, Read)):
             refusal = encode_message(Refusal(Diverged.__name__, self.state.halted))
             entry = message.entry
-            self.to_clients.append(ToClient(client, Reply(entry.session, entry.seq, Outcome.REFUSED, refusal)))
-        elif not self.replica.is_leader:
+            self.to_clients.append((client, Reply(entry.session, entry.seq, Outcome.REFUSED, refusal)))
+        elif not self.replica.leader.is_leading:
             self._tell_standing(client)
-        elif isinstance(message, Request):
-            self._receive_request(client, message.entry, now_s)
-        elif isinstance(message, Read):
-            self._receive_read(client, message.entry, now_s)
+        elif type(message) is Request or type(message) is Read:
+            self._receive_call(client, message, now_s)
         elif isinstance(message, KeepAlive) and self._keeps(message.session, now_s):
-            self.to_clients.append(ToClient(client, Kept(message.session, message.sent_ns)))
+            self.to_clients.append((client, Kept(message.session, message.sent_ns)))
 
     def executed(self, applied: Applied, now_s: float) -> None:
         """Handle the executor's results for some slots."""
         self.applied_slot = self.replica.truncation.applied_slot = applied.next_slot
         if applied.time_ns > self._now_ns(now_s):
             self._time_ns, self._time_at_s = applied.time_ns, now_s
-        self._readings.applied(applied.next_slot)
+        self.readings.applied(applied.next_slot)
         self._next_deadline_ns = applied.next_deadline_ns
         self._backlog.applied(applied.next_slot)
         self._overfull = applied.crowded
@@ -489,23 +476,25 @@ class Service:
             self._leases.pop(session, None)
         for checkpoint in applied.checkpoints:
             self.state.reached(checkpoint, now_s)
-        self._notice_leadership(now_s)  # First, so that a leader found to have diverged sends no replies.
+        if not self.replica.leader.is_leading:  # First, so that a leader found to have diverged sends no replies.
+            self._notice_leadership(now_s)
         for reply in applied.replies:
             self.answer(reply)
 
     def answer(self, reply: Reply | Reading) -> None:
         """Send a reply to every client that asked for it. A ``Reading`` comes back if it has to wait for the time."""
-        if isinstance(reply, Reading):
-            self._readings.too_early(reply)
+        if not isinstance(reply, Reply):
+            self.readings.too_early(reply)
             return
         key = reply.session, reply.seq
         route = self._routes.pop(key, None)
         if route is not None:
-            self._readings.answered(key, len(reply.payload))
+            if self.readings.unanswered:
+                self.readings.answered(key, len(reply.payload))
             if len(reply.payload) > self._max_payload_bytes:
                 reply = self._too_large(reply.session, reply.seq, "its result", len(reply.payload))
             for client in route:
-                self.to_clients.append(ToClient(client, reply))
+                self.to_clients.append((client, reply))
 
     def tick(self, now_s: float) -> None:
         """Handle the passing of time, after everything that had arrived was received."""
@@ -521,17 +510,18 @@ class Service:
 
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
-        if not self.replica.is_leader:
+        leader = self.replica.leader
+        if not leader.is_leading:
             return
-        while self._backlog and self._has_window:
-            self._propose(self._backlog.next_batch(), now_s, wall_ns)
+        while self._backlog.waiting and self._has_window():
+            self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self._now_ns(now_s) and self._may_stamp:
+        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self._now_ns(now_s) and self._may_stamp():
             self._propose((), now_s, wall_ns)
-        if self._readings:
-            if self._reads_need_time:
+        if self.readings.unanswered:
+            if self._reads_need_time():
                 self._propose((), now_s, wall_ns)
-            self._readings.advance(now_s)
+            self.readings.advance(now_s)
 
     def _is_connected(self, now_s: float) -> bool:
         """Return whether a majority of the acceptors answered recently.
@@ -542,40 +532,32 @@ class Service:
 
     # Requests.
 
-    def _receive_request(self, client: Member, entry: Entry, now_s: float) -> None:
-        if client.role is Role.CLIENT:
+    def _receive_call(self, client: Member, message: Request | Read, now_s: float) -> None:
+        entry = message.entry
+        if client.role is _CLIENT:
             self._renew(entry.session, now_s)
-        key = (entry.session, entry.seq)
+        key, size_bytes = (entry.session, entry.seq), size_of(entry)
         route = self._routes.get(key)
         if route is not None:  # Under way, or parked: a client that asks again is answered too.
             if client not in route:
                 route.append(client)
-        elif size_of(entry) > self._max_payload_bytes:
-            refusal = self._too_large(*key, "it", size_of(entry))
-            self.to_clients.append(ToClient(client, refusal))
-        elif self._backlog.is_full or self._log_is_full():
-            self.to_clients.append(ToClient(client, Busy(*key)))
+        elif type(message) is Read:
+            if self.readings.is_full():
+                self.to_clients.append((client, Busy(*key)))
+            else:
+                self._routes[key] = [client]
+                self.readings.take(entry, size_bytes)
+        elif size_bytes > self._max_payload_bytes:
+            self.to_clients.append((client, self._too_large(*key, "it", size_bytes)))
+        elif self._backlog.is_full() or self._log_is_full():
+            self.to_clients.append((client, Busy(*key)))
         else:
             self._routes[key] = [client]
-            self._backlog.take(entry)
-
-    def _receive_read(self, client: Member, entry: Entry, now_s: float) -> None:
-        if client.role is Role.CLIENT:
-            self._renew(entry.session, now_s)
-        key = (entry.session, entry.seq)
-        route = self._routes.get(key)
-        if route is not None:
-            if client not in route:
-                route.append(client)
-        elif self._readings.is_full:
-            self.to_clients.append(ToClient(client, Busy(*key)))
-        else:
-            self._routes[key] = [client]
-            self._readings.take(entry)
+            self._backlog.take(entry, size_bytes)
 
     def _may_answer(self, key: tuple[int, int]) -> bool:
         """Return whether a client that asked has room for the answer, or none is connected any more."""
-        route = self._routes.get(key)
+        route = self._routes.get(key) if self._crowded else None
         return not route or not self._crowded.issuperset(route)
 
     def _log_is_full(self) -> bool:
@@ -588,15 +570,14 @@ class Service:
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 
     def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int) -> None:
-        stamp_ns = self._now_ns(now_s)
-        self._stamped_ns = stamp_ns
-        batch = Batch(stamp_ns, wall_ns, entries, crowded=self._overfull)
-        slot = self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
-        self._backlog.proposed(slot, entries)
+        self._stamped_ns = self._now_ns(now_s)
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull)
+        self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
 
     def _now_ns(self, now_s: float) -> int:
         """Return ensemble time: the last known value, advanced at this process's monotonic rate."""
-        return self._time_ns + max(0, int((now_s - self._time_at_s) * 1e9))
+        since_s = now_s - self._time_at_s
+        return self._time_ns + floor(since_s * 1e9) if since_s > 0.0 else self._time_ns
 
     # Leases.
 
@@ -619,7 +600,8 @@ class Service:
         for session, lease in self._leases.items():
             if lease.until_s <= now_s:
                 lease.until_s = now_s + lease.ttl_s  # If the log voids this, judge again after another lease.
-                self._backlog.take(Entry(0, 0, (), encode_message(ExpireSession(session, seen_slot))))
+                entry = Entry(0, 0, (), encode_message(ExpireSession(session, seen_slot)))
+                self._backlog.take(entry, size_of(entry))
 
     # Tell clients who leads.
 
@@ -637,11 +619,11 @@ class Service:
         elif was_leader and not replica.is_leader:
             self._routes.clear()
             self._backlog.clear()
-            self._readings.clear()
+            self.readings.clear()
         for client in self._clients:
             self._tell_standing(client)
 
     def _tell_standing(self, client: Member) -> None:
         is_leader, leader, has_quorum = self._standing
         message: ServiceMessage = Leading() if is_leader else NotLeader(leader, has_quorum)
-        self.to_clients.append(ToClient(client, message))
+        self.to_clients.append((client, message))

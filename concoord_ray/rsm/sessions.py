@@ -12,18 +12,16 @@ Sessions also keep the objects without a name that their processes have handles 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, OutcomeUnknown, SessionExpired
-from concoord_ray.rsm.command import Outcome, Reply
+from concoord_ray.rsm.command import Hold, Outcome, Reply
 from concoord_ray.rsm.context import Scope
 from concoord_ray.rsm.wait_queue import has_run
 
 if TYPE_CHECKING:
     from concoord_ray.rsm.wait_queue import Primitive, Waiter
-from collections.abc import Collection
-
-from concoord_ray.rsm.command import Hold
 
 
 class Intervals:
@@ -60,6 +58,14 @@ class Intervals:
     def ranges(self) -> tuple[tuple[int, int], ...]:
         """Return the ranges in order."""
         return tuple(zip(self._firsts, self._lasts, strict=True))
+
+
+def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
+    """Return numbers from ``first`` to ``last``, with all that are in ``seqs``, in the time that the shorter takes."""
+    if first == last:
+        return (first,)
+    span = range(first, last + 1)
+    return span if last - first < len(seqs) else list(filter(span.__contains__, seqs))
 
 
 class Grant(NamedTuple):
@@ -182,8 +188,7 @@ class Session:
         """Drop answers that the client has, since it will not ask again. Returns by how many bytes they shrank."""
         dropped_bytes, answers = 0, self.answers
         for first, last in acks:
-            is_short = last - first < len(answers)
-            for seq in range(first, last + 1) if is_short else [seq for seq in answers if first <= seq <= last]:
+            for seq in candidates(answers, first, last):
                 answer = answers.pop(seq, None)
                 if answer is not None:
                     dropped_bytes += _ANSWER_BYTES + len(answer.payload)

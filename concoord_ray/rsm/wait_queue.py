@@ -380,6 +380,8 @@ class WaitQueue:
 
     def turn(self) -> Waiter | None:
         """Return the first waiter that its session lists, and drop copies of waiters before it."""
+        if not self._waiters:
+            return None
         while (waiter := self.first()) is not None and not current().effects.waits(waiter):
             del self._waiters[waiter.session, waiter.seq]
         return waiter

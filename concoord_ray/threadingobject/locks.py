@@ -59,6 +59,9 @@ class Claim(NamedTuple):
     locks: tuple[DLock, ...] = ()
 
 
+_CLAIM, _FENCED_CLAIM = Claim(), Claim(fenced=True)
+
+
 class Grant(NamedTuple):
     """A grant to a call, to be undone if the call is cancelled."""
 
@@ -116,7 +119,7 @@ class DLock(Primitive):
 
         The lock stays taken for ``linger`` seconds after the end of the caller's process or Ray task.
         """
-        claim = Claim(linger_s=wait_timeout_s(linger) or 0.0)
+        claim = _CLAIM if linger == 0.0 else Claim(linger_s=wait_timeout_s(linger) or 0.0)
         return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), claim))
 
     def acquire_fenced(
@@ -127,7 +130,7 @@ class DLock(Primitive):
         linger: float = 0.0,
     ) -> int:
         """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
-        claim = Claim(fenced=True, linger_s=wait_timeout_s(linger) or 0.0)
+        claim = _FENCED_CLAIM if linger == 0.0 else Claim(fenced=True, linger_s=wait_timeout_s(linger) or 0.0)
         return self._acquire(lock_timeout_s(blocking, timeout), claim)
 
     def release(self, _concoord_command: CallContext | None = None, token: int | None = None) -> None:

@@ -86,7 +86,8 @@ class Bag:
 
     def collect(self, source: Member, outputs: Outputs) -> None:
         taken = outputs.take()
-        for slot, value in taken.decisions:
+        for decided in taken.decisions:
+            slot, value = decided.slot, decided.value
             assert self.chosen.setdefault(slot, value) == value, f"slot {slot} has two values"
         self.under_way += [(source, to, send.message) for send in taken.send for to in send.to]
         del self.under_way[:-100]

@@ -11,6 +11,7 @@ from concoord_ray.paxos.messages import (
     BOTTOM,
     Ballot,
     CatchUp,
+    Decided,
     Decisions,
     Heartbeat,
     Member,
@@ -239,7 +240,7 @@ def test_decisions_are_sent_to_all_other_replicas_once_per_tick() -> None:
     assert [(s.to, s.message) for s in outputs.send if isinstance(s.message, Decisions)] == [
         ((replica(1), replica(2)), Decisions(0, 0, (b"v", b"w"), 2))
     ]
-    assert outputs.decisions == [(0, b"v"), (1, b"w")]
+    assert outputs.decisions == [Decided(0, b"v"), Decided(1, b"w")]
     one.tick(0.0)
     assert not [s for s in one.outputs.take().send if isinstance(s.message, Decisions)]
 
@@ -301,7 +302,7 @@ def test_a_follower_that_misses_a_decision_asks_for_it() -> None:
     for to, message in sent(ahead.outputs):
         assert to == replica(2)
         behind.receive(replica(1), message, 0.0)
-    assert behind.outputs.take().decisions == [(0, b"0"), (1, b"1"), (2, b"2")]
+    assert behind.outputs.take().decisions == [Decided(0, b"0"), Decided(1, b"1"), Decided(2, b"2")]
 
 
 def test_answers_of_another_epoch_are_ignored() -> None:

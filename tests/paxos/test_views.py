@@ -104,7 +104,7 @@ def test_decisions_above_a_stop_sign_are_void() -> None:
     assert one.learner.next_slot == 1
     assert one.learner.value_of(1) is None
     one.receive(replica(1), Decisions(1, 1, (b"executed",), 0), 1.0)
-    assert one.outputs.take().decisions == [(0, stop_sign(SECOND)), (1, b"executed")]
+    assert one.outputs.take().decisions == [Decided(0, stop_sign(SECOND)), Decided(1, b"executed")]
 
 
 @pytest.mark.parametrize("stop_first", [True, False])

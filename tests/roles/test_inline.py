@@ -45,7 +45,8 @@ def with_apply_thread(test: Callable[[ApplyThread, Callable[[float], Awaitable[i
         broken: list[BaseException] = []
         slot = 0
 
-        def executed(applied: Applied, _: list[Reply | Reading]) -> None:
+        def executed(applied: Applied | None, _: list[Reply | Reading]) -> None:
+            assert applied is not None
             for reply in applied.replies:
                 replies.put_nowait(reply)
 

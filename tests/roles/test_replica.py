@@ -39,6 +39,9 @@ class FakeConnection:
         self.sent.append(decode(payload))
         return True
 
+    def send_now(self, payload: bytes) -> bool:
+        return self.has_room and self.send(payload)
+
     def when_room(self, callback: Callable[[], None]) -> None:
         """Never call back."""
 

@@ -63,6 +63,9 @@ class FakeLinks:
         self.urgent.append(urgent)
         return True
 
+    def send_now(self, to: Member, payload: bytes) -> bool:
+        return False
+
     def send_position(self, to: Member) -> FakeLinks:
         return self
 
@@ -86,12 +89,12 @@ def test_only_replies_to_slow_clients_wait() -> None:
     one = replies(links, told)
     links.crowded.add(SLOW)
     for seq in (1, 2, 3):
-        one.send(SLOW, answer(seq))
-        one.send(QUICK, answer(seq))
+        one.send([(SLOW, answer(seq))])
+        one.send([(QUICK, answer(seq))])
     assert links.sent == [(QUICK, answer(seq)) for seq in (1, 2, 3)]
     assert told == [("crowded", SLOW)]
     links.crowded.clear()
-    one.send(SLOW, answer(4))  # Behind the others.
+    one.send([(SLOW, answer(4))])  # Behind the others.
     links.wanted[SLOW]()
     assert links.sent[3:] == [(SLOW, answer(seq)) for seq in (1, 2, 3, 4)]
     assert told == [("crowded", SLOW), ("room", SLOW)]
@@ -101,7 +104,7 @@ def test_replies_to_a_disconnected_client_are_dropped() -> None:
     links, told = FakeLinks(), list[tuple[str, Member]]()
     one = replies(links, told)
     links.crowded.add(SLOW)
-    one.send(SLOW, answer(1))
+    one.send([(SLOW, answer(1))])
     one.disconnected(SLOW)
     links.crowded.clear()
     links.wanted[SLOW]()
@@ -112,8 +115,8 @@ def test_the_renewal_of_a_lease_overtakes_waiting_replies() -> None:
     links, told = FakeLinks(), list[tuple[str, Member]]()
     one = replies(links, told)
     links.crowded.add(SLOW)
-    one.send(SLOW, answer(1))
-    one.send(SLOW, Kept(5, 77))
+    one.send([(SLOW, answer(1))])
+    one.send([(SLOW, Kept(5, 77))])
     assert links.sent == [(SLOW, Kept(5, 77))]
     assert links.urgent == [True]
 
@@ -123,7 +126,7 @@ def test_a_client_with_too_many_unread_replies_is_disconnected() -> None:
     one = replies(links, told, limit=10)
     links.crowded.add(SLOW)
     for seq in range(11):
-        one.send(SLOW, answer(seq))
+        one.send([(SLOW, answer(seq))])
     assert links.closed == [SLOW]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from concoord_ray.rsm.command import Batch, Entry, Reply, encode_message
 from concoord_ray.rsm.executor import Applied, Executor

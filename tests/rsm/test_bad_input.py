@@ -19,7 +19,6 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.rsm import codec
 from concoord_ray.rsm.command import Outcome, Reply
-from concoord_ray.rsm.context import even_stack
 from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.methods import when
 from tests.rsm.log import Log, calling, error, no_handles
@@ -330,10 +329,11 @@ def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> Non
     assert sys.getrecursionlimit() == before
 
 
-def test_the_recursion_limit_is_restored_after_an_exception() -> None:
+def test_the_recursion_limit_is_restored_after_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:
     before = sys.getrecursionlimit()
-    with pytest.raises(KeyError), even_stack():
-        raise KeyError
+    monkeypatch.setattr(Executor, "_fire_timers", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        Log().open()
     assert sys.getrecursionlimit() == before
 
 

@@ -444,5 +444,5 @@ def test_a_diverged_leader_sends_no_results() -> None:
         service.executed(Applied(service.applied_slot, checkpoints=[last], replies=[called]), cluster.now_s)
     service.answer(read)
     assert not any(isinstance(message, Reply) for _, message in service.to_clients)
-    assert service.reads == []
+    assert service.readings.ready == []
     assert any(isinstance(message, NotLeader) for _, message in service.to_clients)

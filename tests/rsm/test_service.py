@@ -211,10 +211,10 @@ def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPat
     service = cluster.leader.service
     while not all(seq in client.ended for seq in reads):
         service.flush(cluster.now_s, 0)
-        at_once.append(len(service.reads))
+        at_once.append(len(service.readings.ready))
         cluster._turn()
     assert max(at_once) == 1
-    assert service._readings.is_full is False
+    assert service.readings.is_full() is False
 
 
 def test_a_slow_client_does_not_delay_others() -> None:
@@ -243,7 +243,7 @@ def test_results_of_a_disconnected_client_are_dropped() -> None:
     cluster.settle()
     service.disconnected(slow.me, cluster.now_s)
     cluster.run(0.5)
-    assert len(service._readings) == 0
+    assert len(service.readings.unanswered) == 0
     assert service._routes == {}
 
 
@@ -310,7 +310,7 @@ def test_routes_are_dropped_with_the_answer() -> None:
     cluster.run(1.0)
     service = cluster.leader.service
     assert service._routes == {}
-    assert len(service._readings) == 0
+    assert len(service.readings.unanswered) == 0
 
 
 # Changes of leadership.
@@ -403,7 +403,7 @@ def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads() -> None:
     old.service.receive_client(client.me, Read(entry_of(client, -9, encode_message(calling(counter, "getvalue")))), 0.0)
     for _ in range(5):
         cluster._turn()
-        assert old.service.reads == []
+        assert old.service.readings.ready == []
     cluster.run(3.0)
     led.append(old.service.replica.is_leader)
     assert led == [True, False]
@@ -764,4 +764,4 @@ def test_gateways_can_probe_the_leader() -> None:
     gateway = Member(Role.GATEWAY, 3, 9)
     service.to_clients.clear()
     service.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
-    assert service.to_clients == [ToClient(gateway, Kept(0, 17))]
+    assert service.to_clients == [(gateway, Kept(0, 17))]

@@ -19,7 +19,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.acceptor import AcceptorRole, MemoryStorage
+from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Boot, HostInfo
 from concoord_ray.roles.node import Node, PeerSender
 from concoord_ray.roles.registry import RegistryRole
@@ -74,11 +74,12 @@ class WatchedSender(PeerSender):
 
 
 class _AcceptorOutputs(Outputs):
-    __slots__ = ()
-
     def take(self) -> Outputs:
         process = Process.current
         process.watch.acceptor_stepped(process.member, self.persist)
+        if not process.has_storage:  # Memory is as durable as the acceptor's incarnation.
+            for record in self.persist:
+                process.watch.became_durable(process.member, record)
         return super().take()
 
 
@@ -94,17 +95,6 @@ class WatchedAcceptor(Acceptor):
         records = list(records)
         Process.current.watch.acceptor_restarted(self.me, records)
         super().restore(records)
-
-
-class WatchedMemory(MemoryStorage):
-    """Storage in memory, whose records count as durable at once."""
-
-    def submit(self, records: Sequence[Stored], release: Any) -> None:
-        process = Process.current
-        for record in records:
-            assert not isinstance(record, Manifest)
-            process.watch.became_durable(process.member, record)
-        super().submit(records, release)
 
 
 class WatchedStorage(DurableStorage):
@@ -166,8 +156,6 @@ class WatchedSnapshots(SnapshotFiles):
 
 
 class _ReplicaOutputs(Outputs):
-    __slots__ = ()
-
     def take(self) -> Outputs:
         taken = super().take()
         Process.current.core.taken(taken)
@@ -273,7 +261,6 @@ WATCHED: dict[Any, Any] = {
     Node: WatchedNode,
     PeerSender: WatchedSender,
     Acceptor: WatchedAcceptor,
-    MemoryStorage: WatchedMemory,
     DurableStorage: WatchedStorage,
     SnapshotFiles: WatchedSnapshots,
     Replica: WatchedReplica,
@@ -334,6 +321,7 @@ class Life:
 
     def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool) -> None:
         self.process = process
+        process.has_storage = bool(config.storage)
         self.host = process.host
         self.role: Any = None
         self.begun = asyncio.Event()

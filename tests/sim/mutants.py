@@ -296,6 +296,7 @@ def _keeps_quorum(original: Any) -> Any:
         self.first_view = first  # type: ignore[attr-defined]
         leader: Leader = original(self, view)
         leader.view = msgspec.structs.replace(view, acceptors=view.acceptors[: len(first.acceptors)])
+        leader.quorum = leader.view.quorum
         return leader
 
     return leader_of

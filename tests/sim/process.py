@@ -87,6 +87,7 @@ class Process:
         self.executor: Any = None
         #: Period in which an object holds something that cannot be in a snapshot.
         self.unsaved_s = (0.0, 0.0)
+        self.has_storage = False
         #: Whether production has asked for a random number, which is its incarnation.
         self.has_begun = False
         #: Callbacks for the kernel's work when the process dies.

@@ -48,6 +48,9 @@ class SimulatedPeerLinks:
         self._network.send(self._me, self._find(to), payload, urgent=urgent)
         return True
 
+    def send_now(self, to: Member, payload: bytes, /) -> bool:
+        return False
+
 
 def _sender_of(
     me: Member, network: Network, config: Config, find: Callable[[Member], Member] = lambda member: member

@@ -219,18 +219,16 @@ def test_replicas_survive_the_timeout_of_a_waiting_call_that_was_copied(log_of: 
 # The cost of an operation is counted in function calls, not by a clock.
 
 
-#: Functions that measure the stack, once for each call path.
-MEASURING = {each.__code__ for each in (context._used, context._unwatched_room, context._room)}
-
-
 def calls_of(executor: Executor, batch: bytes) -> int:
-    """Count the executor's function calls for its next slot, without those that measure the stack."""
+    """Count the executor's function calls for its next slot."""
     calls = 0
 
     def count(frame: Any, event: str, argument: Any) -> None:
         nonlocal calls
-        calls += event in ("call", "c_call") and frame.f_code not in MEASURING
+        calls += event in ("call", "c_call")
 
+    context._limit_after.cache_clear()  # Else the count would depend on what earlier calls have cached.
+    context._scope_of.cache_clear()
     gc.disable()  # Finalizers of earlier tests' garbage would count.
     sys.setprofile(count)
     try:
