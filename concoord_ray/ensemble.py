@@ -59,8 +59,7 @@ from concoord_ray.rsm.inspection import (
 )
 from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotHeader
 from concoord_ray.rsm.snapshot import header as snapshot_header
-from concoord_ray.storage.files import machine_faults, make_directory
-from concoord_ray.storage.snapshots import checked_target, read_file, write_file
+from concoord_ray.storage.files import checked_target, machine_faults, make_directory, read_file, write_file
 
 logger = logging.getLogger(__name__)
 DEFAULT_ENSEMBLE = "default"

@@ -51,8 +51,16 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.crash_guard import EXECUTING
 from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.storage.durable import Manifest, Votes, read_votes, set_aside
-from concoord_ray.storage.files import directory_of, is_locked, machine_faults, places_of
-from concoord_ray.storage.snapshots import is_seed, newest_first, slot_of, verify_snapshot
+from concoord_ray.storage.files import (
+    directory_of,
+    is_locked,
+    is_seed,
+    machine_faults,
+    newest_first,
+    places_of,
+    slot_of,
+    verify_snapshot,
+)
 
 logger = logging.getLogger(__name__)
 #: How long one node may take to scan its disk.

@@ -38,8 +38,7 @@ from concoord_ray.rsm.executor import Applied, Executor
 from concoord_ray.rsm.service import Reading, Service
 from concoord_ray.rsm.snapshot import SnapshotFailed, header
 from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
-from concoord_ray.storage.files import open_furthest
-from concoord_ray.storage.snapshots import SnapshotFiles
+from concoord_ray.storage.files import SnapshotFiles, open_furthest
 
 
 class SnapshotStore:

@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.rsm.snapshot import header
-from concoord_ray.storage.snapshots import read_file
+from concoord_ray.storage.files import read_file
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_full_strength, kill

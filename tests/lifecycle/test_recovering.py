@@ -15,7 +15,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.rsm.snapshot import header
-from concoord_ray.storage.snapshots import read_file, write_file
+from concoord_ray.storage.files import read_file, write_file
 from tests.lifecycle.conftest import Cluster, Elsewhere, Stop, state
 
 OLD = "e" * 32

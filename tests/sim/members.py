@@ -34,7 +34,7 @@ from concoord_ray.rsm.snapshot import header as snapshot_header
 from concoord_ray.rsm.transfer import StateKeeping
 from concoord_ray.rsm.wait_queue import Primitive
 from concoord_ray.storage.durable import FILE_NAME, DurableStorage, Manifest, Stored
-from concoord_ray.storage.snapshots import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.storage.files import SnapshotFiles, newest_first, read_file, slot_of
 from tests.sim.disk import Saved
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record, Truncated
-from concoord_ray.storage.snapshots import SnapshotFiles
+from concoord_ray.storage.files import SnapshotFiles
 from tests.storage.pieces import START, accepted, opened
 
 #: The number of slots that an appender keeps, and that between its truncations.

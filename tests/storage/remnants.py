@@ -10,8 +10,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, Truncated, View, stop_sign
 from concoord_ray.storage.durable import Manifest
-from concoord_ray.storage.files import directory_of
-from concoord_ray.storage.snapshots import SnapshotFiles
+from concoord_ray.storage.files import SnapshotFiles, directory_of
 from tests.storage.pieces import HIGH, accepted, opened
 
 NAME, ENSEMBLE = "default", "e" * 32

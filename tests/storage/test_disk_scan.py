@@ -246,7 +246,7 @@ def test_the_newest_intact_snapshot_in_all_directories_of_a_replica_counts(disk:
 
 def test_no_snapshot_counts_if_the_newest_has_another_format(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
-        later.setattr("concoord_ray.storage.snapshots.FILE_FORMAT", 2)
+        later.setattr("concoord_ray.storage.files.FILE_FORMAT", 2)
         disk.save(0, 9)
     disk.save(0, 5)
     kept = scanned(disk)

@@ -10,8 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.storage.files import make_directory
-from concoord_ray.storage.snapshots import SnapshotFiles, write_file
+from concoord_ray.storage.files import SnapshotFiles, make_directory, write_file
 
 
 @contextmanager

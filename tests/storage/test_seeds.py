@@ -14,7 +14,7 @@ import pytest
 
 from concoord_ray.cluster.restart import NO_SNAPSHOT, Kept, judge, scan_disk
 from concoord_ray.paxos.messages import Role
-from concoord_ray.storage.snapshots import SnapshotFiles
+from concoord_ray.storage.files import SnapshotFiles
 from tests.storage.pieces import flip
 from tests.storage.remnants import ENSEMBLE, FIRST, NAME, Disk, view
 

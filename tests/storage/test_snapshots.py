@@ -14,8 +14,8 @@ import pytest
 
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.storage import snapshots
-from concoord_ray.storage.snapshots import FileHeader, SnapshotFiles, checked_target, read_file, write_file
+from concoord_ray.storage import files as storage_files
+from concoord_ray.storage.files import FileHeader, SnapshotFiles, checked_target, read_file, write_file
 from tests.storage.pieces import flipped
 
 
@@ -65,7 +65,7 @@ def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: p
         assert read_file(path)[1] == b"the other" * 1000
         yield from rest
 
-    monkeypatch.setattr(snapshots, "_blocks", interrupted)
+    monkeypatch.setattr(storage_files, "_blocks", interrupted)
     write_file(path, b"one" * 5000, ensemble="e", slot=1)
     assert read_file(path)[1] == b"one" * 5000
     assert names(tmp_path) == ["backup"]
@@ -213,7 +213,7 @@ def test_another_python_version_is_refused_and_its_file_left_alone(
 
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:
-            patched.setattr(snapshots, "FileHeader", from_the_future)
+            patched.setattr(storage_files, "FileHeader", from_the_future)
             files.write(1, b"pickled")
         with pytest.raises(StorageError, match=rf"written by Python 3\.{sys.version_info.minor + 1}"):
             files.newest()
@@ -223,7 +223,7 @@ def test_another_python_version_is_refused_and_its_file_left_alone(
 def test_another_format_is_refused_and_its_file_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:
-            patched.setattr(snapshots, "FILE_FORMAT", 2)
+            patched.setattr(storage_files, "FILE_FORMAT", 2)
             files.write(1, b"of tomorrow")
         with pytest.raises(StorageError, match="is of format 2, not 1"):
             files.newest()
