@@ -1,7 +1,6 @@
 """The package's ready-made objects as plain classes; ``concoord_ray`` exports replicated versions."""
 
 from concoord_ray.alias import name_modules_by_class
-from concoord_ray.objects.membership import Membership, MeshMembership, NameserverCoord, Pinger
 from concoord_ray.objects.synchronization import (
     Barrier,
     BoundedSemaphore,
@@ -27,6 +26,10 @@ from concoord_ray.objects.values import (
     JobManager,
     Log,
     Map,
+    Membership,
+    MeshMembership,
+    NameserverCoord,
+    Pinger,
     Set,
     Stack,
 )

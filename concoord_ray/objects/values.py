@@ -1,4 +1,4 @@
-"""Values and collections that processes share: numbers, references, maps, sets, and ConCoord's collections.
+"""Values and collections that processes share: numbers, references, maps, sets, and lists of members.
 
 Each call is atomic, and is applied once, however often it was retried. Results are copies: to change a value, set it.
 """
@@ -9,15 +9,16 @@ import math
 import operator
 from bisect import bisect_left, insort_right
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from itertools import islice
 from typing import Any, Literal, TypeAlias
 
-from concoord_ray.rsm.context import now
-from concoord_ray.rsm.methods import readonly
+from concoord_ray.rsm.context import Scope, current, now
+from concoord_ray.rsm.methods import blocking, readonly
 from concoord_ray.threadingobject.arguments import whole_number
+from concoord_ray.threadingobject.locks import DEvent
 
 #: Entries with a time to live that each change of a Map checks, to drop those that have expired.
 _SWEPT = 8
@@ -620,3 +621,285 @@ def _checked_amount(amount: Amount) -> Amount:
     if not math.isfinite(amount) or amount < 0:
         raise ValueError(f"an amount is a number from zero on, not {amount!r}")
     return amount
+
+
+# ConCoord's membership objects.
+
+
+class Membership:
+    """Members that stay until they are removed. For members that leave when their process ends, use ``Pinger``."""
+
+    def __init__(self) -> None:
+        self._members: dict[Hashable, None] = {}
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {len(self._members)}>"
+
+    def __str__(self) -> str:
+        return " ".join(map(str, self._members))
+
+    def add(self, member: Hashable) -> None:
+        """Add a member, unless it is one already."""
+        self._members[member] = None
+
+    def remove(self, member: Hashable) -> None:
+        """Remove a member. Raises KeyError if it is not one."""
+        del self._members[member]
+
+    @readonly
+    def get_members(self) -> set[Hashable]:
+        """Return all members."""
+        return set(self._members)
+
+
+class _Presence(DEvent):
+    """Members that last as long as the process or Ray task that added them. The event is set at each change."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.members: dict[Hashable, Scope] = {}
+
+    def changed(self) -> None:
+        """Wake all waiting calls. Later ones wait for the next change."""
+        self.set()
+        self.clear()
+
+    def add(self, member: Hashable) -> None:
+        """Tie a member to the caller's process or Ray task, also if it was tied to another."""
+        call, before = current(), self.members.get(member)
+        self.members[member] = call.owner.scope
+        call.effects.holds(call.owner.scope, self)
+        self._leave(before)
+        if before is None:
+            self.changed()
+
+    def remove(self, member: Hashable) -> None:
+        """Remove a member."""
+        self._leave(self.members.pop(member))
+        self.changed()
+
+    def _leave(self, scope: Scope | None) -> None:
+        if scope is not None and scope not in self.members.values():
+            current().effects.holds_no_more(scope, self)
+
+    def release_scope(self, scope: Scope) -> None:
+        """See ``Primitive``. Removes the members of the scope."""
+        self.members = {member: each for member, each in self.members.items() if each != scope}
+        self.changed()
+
+
+class Pinger:
+    """Live members: each is removed when the process or Ray task that added it ends.
+
+    This happens at once if the end is noticed, else within ``session_ttl_s``. Deviation from ConCoord, which sent
+    messages to the members: here the ensemble notices, as for locks.
+    """
+
+    def __init__(self) -> None:
+        self._presence = _Presence()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {len(self._presence.members)}>"
+
+    def __str__(self) -> str:
+        return " ".join(map(str, self._presence.members))
+
+    def add(self, member: Hashable) -> None:
+        """Add a member for as long as the caller lives. Another process can take it over by adding it too."""
+        self._presence.add(member)
+
+    def remove(self, member: Hashable) -> None:
+        """Remove a member. Raises KeyError if it is not one."""
+        self._presence.remove(member)
+
+    @readonly
+    def get_members(self) -> set[Hashable]:
+        """Return all members."""
+        return set(self._presence.members)
+
+    @blocking
+    def wait(self, known: Collection[Hashable] | None = None, timeout: float | None = None) -> bool:
+        """Wait until a member joins or leaves, or the members differ from ``known``. Return True.
+
+        Return False after ``timeout`` seconds. To miss no change, pass the last result of ``get_members`` as ``known``.
+        """
+        if known is not None and set(known) != self._presence.members.keys():
+            return True
+        return self._presence.wait(timeout=timeout)
+
+
+class _Group(_Presence):
+    """One group of a ``MeshMembership``."""
+
+    def __init__(self, minsize: int) -> None:
+        super().__init__()
+        self.minsize = whole_number(minsize, "minsize")
+        self.epoch = 1
+        #: The sessions that have reported a member as dead, by member.
+        self.suspecting: dict[Hashable, dict[int, None]] = {}
+
+    def __str__(self) -> str:
+        return f"Epoch: {self.epoch} Minimum Size: {self.minsize} Members: {' '.join(map(str, self.members))}"
+
+    def changed(self) -> None:
+        """Begin the next epoch, without reports."""
+        self.epoch += 1
+        self.suspecting = {}
+        super().changed()
+
+
+class MeshMembership:
+    """Groups whose members watch each other. Each change of a group begins its next epoch.
+
+    A member is removed when the process or Ray task that added it ends, as with ``Pinger``; or earlier, when processes
+    numbering at least half of the group's members have reported it as dead. Methods raise KeyError for an unknown
+    group. Deviation from ConCoord: there one process could report twice, and the removal failed.
+    """
+
+    def __init__(self) -> None:
+        self._groups: dict[Hashable, _Group] = {}
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {len(self._groups)} groups>"
+
+    def __str__(self) -> str:
+        return "\n".join(f"{name}: {group}" for name, group in self._groups.items())
+
+    def add_group(self, gname: Hashable, minsize: int) -> None:
+        """Create a group, unless it exists. ``minsize`` is only information for readers: nothing depends on it."""
+        if gname not in self._groups:
+            self._groups[gname] = _Group(minsize)
+
+    def remove_group(self, gname: Hashable) -> None:
+        """Remove a group, and wake the calls that wait for a change of it."""
+        group = self._groups.pop(gname)
+        for member in list(group.members):
+            group.remove(member)
+        group.changed()
+
+    @readonly
+    def get_group_members(self, gname: Hashable) -> list[Hashable]:
+        """Return the members of a group."""
+        return list(self._groups[gname].members)
+
+    @readonly
+    def get_group_epoch(self, gname: Hashable) -> int:
+        """Return the epoch of a group, which starts at 1."""
+        return self._groups[gname].epoch
+
+    @readonly
+    def get_group_state(self, gname: Hashable) -> tuple[list[Hashable], int]:
+        """Return the members of a group, and its epoch."""
+        return self._state(gname)
+
+    @readonly
+    def check_member(self, gname: Hashable, node: Hashable) -> tuple[bool, int]:
+        """Return whether a node is a member of a group, and the group's epoch."""
+        group = self._groups[gname]
+        return node in group.members, group.epoch
+
+    def approve_join(self, gname: Hashable, node: Hashable, epochno: int) -> tuple[bool, int]:
+        """Add a member if the group is in epoch ``epochno``. Return whether it was, and the new epoch.
+
+        The member stays for as long as the caller lives. Another process can take it over by adding it too.
+        """
+        group = self._groups[gname]
+        if group.epoch != epochno:
+            return False, group.epoch
+        group.add(node)
+        return True, group.epoch
+
+    def notify_failure(self, gname: Hashable, epoch: int, failednode: Hashable) -> tuple[list[Hashable], int]:
+        """Report that a member seemed dead in ``epoch``. Return the present members and epoch.
+
+        Each process's report counts once. Reports of another epoch are ignored. Raises KeyError if the group is in that
+        epoch and has no such member.
+        """
+        group = self._groups[gname]
+        if group.epoch == epoch:
+            if failednode not in group.members:
+                raise KeyError(failednode)
+            suspecting = group.suspecting.setdefault(failednode, {})
+            suspecting[current().session] = None
+            if 2 * len(suspecting) >= len(group.members):
+                group.remove(failednode)
+        return self._state(gname)
+
+    @blocking
+    def wait(self, gname: Hashable, epoch: int | None = None, timeout: float | None = None) -> bool:
+        """Wait until a group changes, or is not in ``epoch``. Return True, or False after ``timeout`` seconds."""
+        group = self._groups[gname]
+        return True if epoch not in (None, group.epoch) else group.wait(timeout=timeout)
+
+    def _state(self, gname: Hashable) -> tuple[list[Hashable], int]:
+        group = self._groups[gname]
+        return list(group.members), group.epoch
+
+
+class NameserverCoord:
+    """The nodes of subdomains, by type.
+
+    ``domain`` is appended to subdomains that do not end in it; in ConCoord it was fixed. Names are compared as in DNS:
+    in lower case, with or without a dot at the end.
+    """
+
+    def __init__(self, domain: str = "") -> None:
+        self._domain = _normal(domain)
+        self._nodes: dict[str, dict[Any, set[Hashable]]] = {}
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {len(self._nodes)} subdomains>"
+
+    def __str__(self) -> str:
+        return "\n".join(
+            f"{domain}: {kind} {' '.join(sorted(map(str, nodes)))}"
+            for domain, kinds in self._nodes.items()
+            for kind, nodes in kinds.items()
+        )
+
+    def addnodetosubdomain(self, subdomain: str, nodetype: Hashable, node: Hashable) -> None:
+        """Add a node, and the subdomain if it is new."""
+        self._nodes.setdefault(self._full(subdomain), {}).setdefault(nodetype, set()).add(node)
+
+    def delnodefromsubdomain(self, subdomain: str, nodetype: Hashable, node: Hashable) -> bool:
+        """Remove a node, and return whether it was there."""
+        kinds = self._nodes.get(self._full(subdomain), {})
+        nodes = kinds.get(nodetype, set())
+        if node not in nodes:
+            return False
+        nodes.remove(node)
+        if not nodes:
+            del kinds[nodetype]
+        return True
+
+    def delsubdomain(self, subdomain: str) -> bool:
+        """Remove a subdomain with its nodes, and return whether it was there."""
+        return self._nodes.pop(self._full(subdomain), None) is not None
+
+    def updatesubdomain(self, subdomain: str, nodes: dict[Any, Collection[Hashable]]) -> None:
+        """Replace all nodes of a subdomain. ``nodes`` maps each type to a collection of nodes."""
+        self._nodes[self._full(subdomain)] = {kind: set(each) for kind, each in nodes.items() if each}
+
+    @readonly
+    def getnodes(self, subdomain: str) -> dict[Any, set[Hashable]]:
+        """Return the nodes of a subdomain, by type. Raises KeyError if there is no such subdomain."""
+        return self._nodes[self._full(subdomain)]
+
+    @readonly
+    def getsubdomains(self) -> list[str]:
+        """Return the first part of each subdomain's name."""
+        return [domain.partition(".")[0] for domain in self._nodes]
+
+    @readonly
+    def getdomains(self) -> list[str]:
+        """Return the full name of each subdomain."""
+        return list(self._nodes)
+
+    def _full(self, subdomain: str) -> str:
+        name = _normal(subdomain)
+        is_full = not self._domain or name == self._domain or name.endswith(f".{self._domain}")
+        return name if is_full else f"{name}.{self._domain}"
+
+
+def _normal(name: str) -> str:
+    return name.lower().rstrip(".")
