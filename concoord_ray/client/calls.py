@@ -544,7 +544,7 @@ class RayTasks(Protocol):
         """Return whether this task runs. Any thread may call it."""
 
 
-#: Set by ``cluster.ray_tasks`` in processes that run tasks.
+#: Set by ``cluster.ray_private`` in processes that run tasks.
 ray_tasks: RayTasks | None = None
 
 
@@ -569,7 +569,7 @@ def current_owner() -> str:
 
     An owner is to a replicated lock what a thread is to one of ``threading``: a session (added by the ensemble) plus
     this name. It is made of the thread, by a number that is never used again; the asyncio task, if there is one; and
-    the plain Ray task, if there is one (see ``cluster.ray_tasks``).
+    the plain Ray task, if there is one (see ``cluster.ray_private``).
     """
     serial = _thread.serial
     if not serial:

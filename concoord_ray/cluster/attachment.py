@@ -28,9 +28,8 @@ from concoord_ray.client.calls import SubmittedCall
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, gateway_index, gateway_on
-from concoord_ray.cluster.ray_private import OwnRefs, actor_class, is_worker, own_refs
+from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, is_worker, name_callers, own_refs
 from concoord_ray.cluster.ray_private import worker_id as ray_worker_id
-from concoord_ray.cluster.ray_tasks import TASKS, name_callers
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.net.handshake import Address
