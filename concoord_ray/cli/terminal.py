@@ -19,17 +19,24 @@ import argparse
 import contextlib
 import enum
 import errno
+import fcntl
 import functools
 import inspect
 import ipaddress
 import logging
 import math
 import os
+import shutil
 import signal
+import socket
+import subprocess
+import sys
+import tempfile
 import threading
 import time
 import warnings
 from collections.abc import Iterator
+from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
@@ -38,7 +45,7 @@ import ray
 from ray.util.placement_group import PlacementGroup, placement_group
 
 from concoord_ray import ensemble, objects, shipped
-from concoord_ray.cli.cluster import connect, connect_or_start
+from concoord_ray.cli.operate import connect, find_cluster
 from concoord_ray.cli.user_classes import load_class
 from concoord_ray.client.ticket import (
     DEFAULT_PORT,
@@ -82,6 +89,9 @@ _LEAVE_TIMEOUT_S = 15.0
 _LOOK_INTERVAL_S = 1.0
 #: A signal this soon after another is its repetition: shells and wrappers do that.
 _REPEATED_S = 1.0
+_RAY_PORT = 6379
+#: Part of Ray's error if its clusters require a token, and this machine has none.
+_NO_TOKEN = "get-auth-token --generate"
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -624,3 +634,65 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
     except ray.exceptions.RaySystemError:  # Another process was faster.
         return None
     return group
+
+
+# Starting Ray.
+
+
+def connect_or_start(address: str) -> None:
+    """Connect as ``connect`` does. Without an address or a cluster here, start one that outlives the command."""
+    if address == "auto" and not os.environ.get("RAY_ADDRESS"):
+        with (Path(tempfile.gettempdir()) / f"concoord-{os.getuid()}.lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
+            try:
+                find_cluster(address)
+            except ConfigurationError:
+                print(
+                    "No Ray cluster runs on this machine: starting one, which goes on when this command ends. To stop "
+                    "it: ray stop",
+                    flush=True,
+                )
+                address = start_ray()
+    connect(address)
+
+
+def start_ray() -> str:
+    """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError."""
+    port = _free_port(_RAY_PORT) or _free_port(0)
+    begin = ["start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"]
+    exit_code, said = _run_ray(*begin)
+    if exit_code and _NO_TOKEN in said:  # Ray was never used on this machine.
+        _run_ray(*_NO_TOKEN.split())
+        exit_code, said = _run_ray(*begin)
+    if exit_code:
+        reason = said.splitlines()[-1] if said else f"'ray start' has ended with {exit_code}"
+        raise ConfigurationError(f"No Ray cluster runs on this machine, and none can be started: {reason}")
+    return f"127.0.0.1:{port}"
+
+
+def _run_ray(*arguments: str) -> tuple[int, str]:
+    """Run Ray's own command; return its exit code and its output."""
+    beside = Path(sys.executable).parent
+    command = shutil.which("ray", path=f"{beside}{os.pathsep}{os.environ.get('PATH', os.defpath)}")
+    if command is None:
+        raise ConfigurationError(f"There is no 'ray' beside {sys.executable}, nor on PATH. Start Ray by hand.")
+    with tempfile.TemporaryFile("w+") as output:  # Not a pipe, which background processes would keep open.
+        # A session of its own protects it from Ctrl-C and from the end of the terminal.
+        done = subprocess.run(
+            [command, *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            check=False,
+        )
+        output.seek(0)
+        return done.returncode, output.read().strip()
+
+
+def _free_port(port: int) -> int:
+    """Return the port if it is free, else 0. For 0, return any free port."""
+    with contextlib.suppress(OSError), socket.create_server(("", port)) as reserved:
+        found: int = reserved.getsockname()[1]
+        return found
+    return 0

@@ -26,8 +26,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray import ensemble
-from concoord_ray.cli.cluster import connect, existing_plan
-from concoord_ray.cli.operate import add_limit, status_as_plain
+from concoord_ray.cli.operate import add_limit, connect, existing_plan, status_as_plain
 from concoord_ray.cluster.members import EnsembleStatus
 from concoord_ray.errors import ConfigurationError
 

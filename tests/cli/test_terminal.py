@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.cli import cluster, main, terminal
+from concoord_ray.cli import main, operate, terminal
 from concoord_ray.client.ticket import Endpoint
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.objects import Counter
@@ -124,7 +124,7 @@ def test_errors_of_ray_init_are_reported_in_one_line(
     monkeypatch.setattr(ray, "init", refuse)
     refusal = pytest.raises(ConfigurationError, match=r"was started with: Ray: 2\.0\.0 Python: 3\.7")
     with socket.create_server(("", 0)) as listening, refusal:  # Ray looks at this machine's outer address.
-        cluster.connect(f"127.0.0.1:{listening.getsockname()[1]}")
+        operate.connect(f"127.0.0.1:{listening.getsockname()[1]}")
     assert capfd.readouterr().err == ""
 
 
@@ -158,7 +158,7 @@ def test_start_ray_generates_a_missing_auth_token(directory: Path, monkeypatch: 
     )
     command.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(directory / "python"))
-    assert re.fullmatch(r"127\.0\.0\.1:\d+", cluster.start_ray())
+    assert re.fullmatch(r"127\.0\.0\.1:\d+", terminal.start_ray())
     assert [line.split()[0] for line in (directory / "typed").read_text().splitlines()] == [
         "start",
         "get-auth-token",
@@ -166,4 +166,4 @@ def test_start_ray_generates_a_missing_auth_token(directory: Path, monkeypatch: 
     ]
     command.write_text("#!/bin/sh\necho one\necho why\nexit 3\n")
     with pytest.raises(ConfigurationError, match="none can be started: why"):
-        cluster.start_ray()
+        terminal.start_ray()
