@@ -1,6 +1,6 @@
 """The package's ready-made objects as plain classes; ``concoord_ray`` exports replicated versions."""
 
-from concoord_ray.alias import name_modules_by_class
+from concoord_ray import _name_modules_by_class
 from concoord_ray.objects.synchronization import (
     Barrier,
     BoundedSemaphore,
@@ -65,4 +65,4 @@ __all__ = [
     "Stack",
 ]
 
-name_modules_by_class(__name__)
+_name_modules_by_class(__name__)

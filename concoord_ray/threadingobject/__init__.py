@@ -3,7 +3,7 @@
 A replicated object holds them as attributes, and returns what their methods return.
 """
 
-from concoord_ray.alias import name_modules_by_class
+from concoord_ray import _name_modules_by_class
 from concoord_ray.threadingobject.locks import (
     DBarrier,
     DCondition,
@@ -33,4 +33,4 @@ __all__ = [
     "DSemaphore",
 ]
 
-name_modules_by_class(__name__)
+_name_modules_by_class(__name__)
