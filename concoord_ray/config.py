@@ -6,6 +6,7 @@ The ``Config`` is fixed when the ensemble is created, and is the same for all me
 from __future__ import annotations
 
 import math
+from typing import ClassVar
 
 import msgspec
 
@@ -58,8 +59,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_interval_s: float = 0.1
     #: Silence of a leader before another replica takes over: this time to twice this time, drawn at random.
     election_timeout_s: float = 1.5
-    #: Time before a message without an answer is sent again.
-    retransmit_interval_s: float = 0.25
     #: Silence of a process before it loses its locks and all else that it holds.
     session_ttl_s: float = 10.0
     #: Time without a leader before a call fails with QuorumLost.
@@ -74,25 +73,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_calls_per_process: int = 100_000
     #: Size of the arguments of one process's unfinished calls, of each kind.
     max_bytes_per_process: int = 256 << 20
-    #: The same limits for one gateway, which has the calls of all processes of its node.
-    max_calls_per_gateway: int = 200_000
-    max_bytes_per_gateway: int = 1 << 30
     #: Clients and gateways that one member serves.
     max_client_connections: int = 20_000
     #: Commands, and reads, that the leader has accepted and not yet executed.
     max_queued_commands: int = 100_000
-    #: Size of these commands, and of these reads.
-    max_queued_bytes: int = 256 << 20
-    #: Slots of the log that acceptors vote on at once.
-    max_slots_in_flight: int = 16
 
     # The log.
     #: Slots that every replica has executed, before they are dropped from the log together.
     truncate_slots: int = 4096
     #: Commands wait while the part of the log that some replica still needs is longer than this.
     max_log_bytes: int = 256 << 20
-    #: Size of the part of the log that one message brings to a member that is behind.
-    catch_up_page_bytes: int = 4 << 20
     #: Slots between comparisons of the replicas' states, which find methods that are not deterministic.
     checkpoint_interval_slots: int = 1000
 
@@ -104,8 +94,37 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_parked_calls: int = 200_000
     #: Results that one process has not yet confirmed to have. Each counts as 200 bytes more than its size.
     max_unacknowledged_bytes: int = 256 << 20
-    #: Such results of all processes together.
-    max_kept_bytes: int = 1 << 30
+
+    # Not settings: limits that are fixed, or follow from the settings.
+    #: Slots of the log that acceptors vote on at once.
+    max_slots_in_flight: ClassVar[int] = 16
+    #: Size of the commands, and of the reads, that the leader has accepted and not yet executed.
+    max_queued_bytes: ClassVar[int] = 256 << 20
+
+    @property
+    def catch_up_page_bytes(self) -> int:
+        """The size of the part of the log that one message brings to a member that is behind."""
+        return min(4 << 20, self.max_frame_bytes // 4)
+
+    @property
+    def retransmit_interval_s(self) -> float:
+        """The time before a message without an answer is sent again."""
+        return 2.5 * self.heartbeat_interval_s
+
+    @property
+    def max_calls_per_gateway(self) -> int:
+        """The most unfinished calls, of each kind, in one gateway, which serves all processes of its node."""
+        return max(200_000, 2 * self.max_calls_per_process)
+
+    @property
+    def max_bytes_per_gateway(self) -> int:
+        """The limit for the arguments of one gateway's unfinished calls, of each kind."""
+        return max(1 << 30, 4 * self.max_bytes_per_process)
+
+    @property
+    def max_kept_bytes(self) -> int:
+        """The limit for the unconfirmed results of all processes together."""
+        return max(1 << 30, 4 * self.max_unacknowledged_bytes)
 
     @property
     def max_payload_bytes(self) -> int:

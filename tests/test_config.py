@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
 from concoord_ray.config import LARGEST_FRAME_BYTES, MAX_MEMBERS, Config
@@ -37,3 +38,22 @@ def test_invalid_settings_are_refused(settings: dict[str, Any], reason: str) -> 
 
 def test_the_smallest_ensemble_and_the_largest_frame_are_valid() -> None:
     Config(acceptors=1, replicas=1, registries=1, max_frame_bytes=LARGEST_FRAME_BYTES)
+
+
+def test_shared_limits_grow_with_those_of_one_process_and_do_not_shrink() -> None:
+    def shared(limit: int) -> tuple[int, int, int]:
+        config = Config(max_calls_per_process=limit, max_bytes_per_process=limit, max_unacknowledged_bytes=limit)
+        return config.max_calls_per_gateway, config.max_bytes_per_gateway, config.max_kept_bytes
+
+    assert shared(1) == (200_000, 1 << 30, 1 << 30)
+    assert shared(1 << 30) == (2 << 30, 4 << 30, 4 << 30)
+
+
+def test_a_page_of_the_log_fits_into_a_small_frame() -> None:
+    config = Config(max_frame_bytes=1 << 20)
+    assert config.catch_up_page_bytes < config.max_payload_bytes
+
+
+def test_stored_settings_that_no_longer_exist_are_ignored() -> None:
+    stored = msgspec.msgpack.encode({"replicas": 5, "max_kept_bytes": 1, "max_slots_in_flight": 1})
+    assert msgspec.msgpack.decode(stored, type=Config) == Config(replicas=5)

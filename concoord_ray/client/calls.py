@@ -257,7 +257,7 @@ class Windows:
         return Overloaded(
             f"Too many {kind} of {self._whose} are under way, or too large ones. This one was not sent: await some of "
             f"them first, or start the ensemble with larger bounds (max_calls_per_process, max_bytes_per_process, and "
-            f"the same per gateway)."
+            f"with them a gateway's)."
         )
 
 

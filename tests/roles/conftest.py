@@ -6,13 +6,13 @@ from typing import Any, NoReturn
 
 import pytest
 
-from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import node
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.node import Node
 from concoord_ray.roles.wire import WireMessage
+from tests.tuning import TunedConfig
 
 ENSEMBLE = "e" * 32
 LEADER = Member(Role.REPLICA, 0, 17)
@@ -32,7 +32,7 @@ class NoDiscovery:
 
 
 def boot(role: Role, **settings: Any) -> Boot:
-    return Boot("here", ENSEMBLE, b"s" * 32, Config(**settings), role, 0, "concoord")
+    return Boot("here", ENSEMBLE, b"s" * 32, TunedConfig(**settings), role, 0, "concoord")
 
 
 @pytest.fixture(autouse=True)

@@ -24,12 +24,13 @@ from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.methods import when
 from tests.rsm.log import SECOND_NS, Client, Log, calling, creation, error, refused, result
 from tests.rsm.samples import Register
+from tests.tuning import TunedConfig
 
 
 def log_with(**bounds: Any) -> Log:
     """Return a log whose executors have these limits."""
     log = Log()
-    log.executors = [Executor("here", Config(**bounds)) for _ in log.executors]
+    log.executors = [Executor("here", TunedConfig(**bounds)) for _ in log.executors]
     return log
 
 
@@ -217,7 +218,7 @@ def test_the_size_of_kept_results_survives_a_snapshot() -> None:
     client = log.open()
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 12_000))
-    restored = Executor("here", Config(max_kept_bytes=10_000))
+    restored = Executor("here", TunedConfig(max_kept_bytes=10_000))
     restored.restore(bytes(log.executors[0].snapshot()))
     assert restored.take_applied().crowded == (client.session,)
     log.executors[1] = restored
@@ -292,4 +293,4 @@ def test_the_number_of_objects_is_limited() -> None:
 def test_a_limit_of_zero_is_refused(bound: str) -> None:
     settings: dict[str, Any] = {bound: 0}
     with pytest.raises(ConfigurationError, match=bound):
-        Config(**settings)
+        TunedConfig(**settings)

@@ -30,8 +30,9 @@ from concoord_ray.rsm.service import ToClient
 from tests.cluster import Client, Cluster, entry_of
 from tests.rsm.log import calling, refused
 from tests.rsm.samples import Register
+from tests.tuning import TunedConfig
 
-SMALL = Config(max_queued_commands=4, max_slots_in_flight=1)
+SMALL = TunedConfig(max_queued_commands=4, max_slots_in_flight=1)
 
 
 def isolate_acceptors(cluster: Cluster) -> None:
@@ -129,7 +130,7 @@ def submit_by_hand(cluster: Cluster, client: Client, command: bytes, seqs: Itera
 
 def test_commands_count_for_the_queue_limit_until_they_are_executed() -> None:
     """Decided commands may wait for an executor that is busy with users' code."""
-    cluster = Cluster(Config(max_queued_commands=4, max_slots_in_flight=16))
+    cluster = Cluster(TunedConfig(max_queued_commands=4, max_slots_in_flight=16))
     client = cluster.client()
     counter = client.create(Counter)
     command = encode_message(calling(counter, "increment"))
@@ -156,7 +157,7 @@ def test_waiting_calls_do_not_fill_the_queue() -> None:
 
 
 def test_the_queue_is_limited_in_bytes() -> None:
-    cluster = Cluster(Config(max_queued_bytes=10_000))
+    cluster = Cluster(TunedConfig(max_queued_bytes=10_000))
     client = cluster.client()
     register = client.create(Register)
     command = encode_message(calling(register, "append", "x" * 3_000))

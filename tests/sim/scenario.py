@@ -17,6 +17,7 @@ from concoord_ray.config import Config
 from tests.sim.disk import StoreProfile
 from tests.sim.faults import FaultKind, FaultProfile
 from tests.sim.network import Flavour, NetworkProfile
+from tests.tuning import TunedConfig
 
 #: In a plan of faults: the replica that leads when the fault strikes.
 LEADER = "the leader"
@@ -352,7 +353,7 @@ def _storage(seed: int, rng: random.Random) -> Scenario:
 
 
 def _config(rng: random.Random, durable: bool) -> Config:
-    return Config(
+    return TunedConfig(
         storage="on disk" if durable else "",
         snapshot_log_bytes=rng.choice((100, 1000, 10_000)),
         acceptors=rng.choice((3, 3, 3, 5)),
