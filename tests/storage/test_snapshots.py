@@ -55,7 +55,7 @@ def test_chunked_bytes_are_written_like_bytes(tmp_path: Path) -> None:
 
 def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two backups to one path do this."""
-    path, blocks = tmp_path / "backup", snapshots._blocks
+    path, blocks = tmp_path / "backup", storage_files._blocks
 
     def interrupted(pieces: Iterable[bytes]) -> Iterator[memoryview]:
         first, *rest = blocks(pieces)
@@ -149,7 +149,7 @@ def test_damaged_snapshots_are_set_aside_and_the_previous_one_is_read(
             files.write(slot, b"at %d" % slot)
         (tmp_path / name(3)).write_bytes(b"torn")
         (tmp_path / name(2)).write_bytes((tmp_path / name(1)).read_bytes())
-        with caplog.at_level(logging.WARNING, logger=snapshots.__name__):
+        with caplog.at_level(logging.WARNING, logger=storage_files.__name__):
             assert files.newest() == (1, b"at 1")
         assert f"{name(3)}: it does not begin as a snapshot does" in caplog.text
         assert f"{name(2)}: it holds the snapshot of slot 1" in caplog.text
