@@ -22,14 +22,12 @@ import functools
 import inspect
 import itertools
 import logging
-import math
 import os
 import re
 import sys
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple
@@ -39,7 +37,7 @@ from concoord_ray.rsm.classes import is_installed
 from concoord_ray.rsm.command import MethodFlag
 from concoord_ray.rsm.methods import functions, guard_of, static
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 #: The treatment of findings: refuse certain errors and warn of the rest; warn of all; or do not check.
 Determinism = Literal["refuse", "warn", "ignore"]
@@ -49,6 +47,15 @@ _OURS = f"{__name__.partition('.')[0]}."
 _OUR_FILES = str(Path(__file__).resolve().parent)
 #: The most functions read for one class.
 _FUNCTIONS = 300
+
+#: Instructions that take values from the stack and put none there. Others replace what they take.
+_TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
+#: Modules that load what they contain when it is asked for. Of others this could take long.
+_LAZY = ("concoord_ray", "concurrent.futures")
+#: Functions for which the order of their argument does not matter.
+_ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
+#: Functions that write texts for people.
+_WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
 
 
 class NondeterminismWarning(UserWarning):
@@ -65,7 +72,7 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> No
     if determinism == "ignore" or str(cls.__module__).startswith(_OURS):
         return
     found = findings(cls, methods)
-    sure = [finding for finding in found if finding.is_sure]
+    sure = [finding for finding in found if finding.rule.is_sure]
     if sure and determinism == "refuse":
         told = "\n".join(map(str, sure))
         raise NotDeterministic(
@@ -146,20 +153,10 @@ _ORDER = Rule("depends on the order of a set, which differs between replicas",
 # fmt: on
 
 
-class _Ban(NamedTuple):
-    """The rule for one object, such as the function ``time.time``."""
-
-    obj: Any
-    what: str
-    rule: Rule
-    #: The most arguments with which a call breaks the rule.
-    most: float
-
-
 @functools.lru_cache(maxsize=1)
-def _bans(_loaded: int) -> dict[int, _Ban]:
-    """Return the bans by the ids of their objects, as far as their modules are among the ``_loaded`` ones."""
-    found: dict[int, _Ban] = {}
+def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
+    """Return (rule, name, most arguments, object) by the id of each banned object of the ``_loaded`` modules."""
+    found: dict[int, tuple[Rule, str, float, Any]] = {}
     for rule in _RULES:
         for path, _, names in (part.strip().partition(": ") for part in rule.names.split(";")):
             outer, _, last = path.rpartition(".")
@@ -170,7 +167,7 @@ def _bans(_loaded: int) -> dict[int, _Ban]:
                 is_error = isinstance(obj, type) and issubclass(obj, BaseException)
                 if obj is os.environ or (_is_code(obj) and not is_error):
                     what = f"{path}.{name}()".removeprefix("builtins.")
-                    found.setdefault(id(obj), _Ban(obj, what, rule, float(most or math.inf)))
+                    found.setdefault(id(obj), (rule, what, float(most or "inf"), obj))
     return found
 
 
@@ -179,8 +176,7 @@ def _is_code(obj: Any) -> bool:
     return callable(obj) or hasattr(type(obj), "__get__")
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
+class Finding(NamedTuple):
     """One place in the code that makes replicas differ, or may."""
 
     #: Class.method.
@@ -191,11 +187,6 @@ class Finding:
     what: str
     rule: Rule
 
-    @property
-    def is_sure(self) -> bool:
-        """Whether replicas certainly differ."""
-        return self.rule.is_sure
-
     def __str__(self) -> str:
         instead = self.rule.instead[0].upper() + self.rule.instead[1:]
         return f"{self.method} {self.rule.why}: {self.what} at {self.file}:{self.line}. {instead}."
@@ -205,12 +196,12 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     """Return the findings in a class: in its constructor, its guards, and the methods that go through the log."""
     scan = _Scan(cls)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
-        scan.method = f"{cls.__name__}.{name}"
         try:
-            scan.look(name, flags)
+            if not flags & MethodFlag.IN_CALLER:
+                scan.read_method(name, flags)
         except Exception:  # Unusual code is passed over, and so is that of a Python which is not known yet.
-            _log.debug("%s could not be read", scan.method, exc_info=True)
-    return scan.result()
+            logger.debug("%s could not be read", scan.method, exc_info=True)
+    return [each for each, attribute in scan.found.values() if attribute is None or scan.are_sets.get(attribute)]
 
 
 class _Scan:
@@ -223,23 +214,26 @@ class _Scan:
         #: The scanned Class.method.
         self.method = ""
         #: The findings, each with the attribute that has to be a set for it to count.
-        self._found: dict[tuple[str, int, str], tuple[Finding, str | None]] = {}
+        self.found: dict[tuple[str, int, str], tuple[Finding, str | None]] = {}
         #: Whether an attribute, such as ``Class.name``, was a set each time that a method set it.
         self.are_sets: dict[str, bool] = {}
 
-    def look(self, name: str, flags: int) -> None:
+    def read_method(self, name: str, flags: int) -> None:
         """Read a method and its guard, unless it runs on one replica alone."""
+        self.method = f"{self._cls.__name__}.{name}"
         member = static(self._cls.__mro__, name)[1]
-        if flags & MethodFlag.IN_CALLER:
-            return
         for function in filter(self._is_users, functions(member)):
-            if function.__code__.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
-                self.note(function.__code__, 0, f"async def {function.__name__}", _COROUTINE)
-        if flags & MethodFlag.READONLY:
-            return
-        if flags & MethodFlag.GUARDED:
-            self.read(guard_of(getattr(self._cls, name)).function, self._cls)
-        self.read(member, self._cls)
+            code = function.__code__
+            if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
+                self.note(code.co_filename, code.co_firstlineno, f"async def {function.__name__}", _COROUTINE)
+        if not flags & MethodFlag.READONLY:
+            if flags & MethodFlag.GUARDED:
+                self.read(guard_of(getattr(self._cls, name)).function, self._cls)
+            self.read(member, self._cls)
+
+    def note(self, file: str, line: int, what: str, rule: Rule, attribute: str | None = None) -> None:
+        """Add a finding. With an ``attribute``, it counts only if that is always a set."""
+        self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
 
     def _is_users(self, function: FunctionType) -> bool:
         """Return whether to read a function: if it is not installed, or belongs to the package of the class."""
@@ -261,17 +255,6 @@ class _Scan:
                 is_class = isinstance(member, classmethod)
                 known[code.co_varnames[0]] = _Value(cls.__name__, cls) if is_class else _Value(cls=cls)
             _Function(self, code, function.__globals__, known).read()
-
-    def note(self, code: CodeType, offset: int, what: str, rule: Rule, attribute: str | None = None) -> None:
-        """Add a finding. With an ``attribute``, it counts only if that is always a set."""
-        lines = [line for first, last, line in code.co_lines() if first <= offset < last and line]
-        line = lines[0] if lines and offset else code.co_firstlineno
-        finding = Finding(self.method, code.co_filename, line, what, rule)
-        self._found.setdefault((code.co_filename, line, what), (finding, attribute))
-
-    def result(self) -> list[Finding]:
-        """Return the findings, when all methods were read."""
-        return [each for each, of in self._found.values() if of is None or self.are_sets.get(of, False)]
 
 
 # Reading bytecode.
@@ -298,43 +281,19 @@ class _Value(NamedTuple):
 _BLANK = _Value()
 
 
-class _Step(NamedTuple):
-    """An instruction."""
-
-    op: str
-    #: A name, a constant, or the offset to jump to.
-    name: Any
-    arg: int
-    offset: int
-    #: Its change of the stack's height, and that if it jumps.
-    effect: int
-    jump: int | None = None
+def _steps(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions without their prefixes, and those that Python 3.13 joins one by one."""
+    for step in dis.get_instructions(code):
+        if "FAST" in step.opname and isinstance(step.argval, tuple):
+            for op, name in zip(re.findall("LOAD_FAST|STORE_FAST", step.opname), step.argval, strict=True):
+                yield step._replace(opname=op, opcode=dis.opmap[op], argval=name)
+        elif step.opname not in ("EXTENDED_ARG", "PRECALL", "KW_NAMES"):
+            yield step
 
 
-def _steps(code: CodeType) -> Iterator[_Step]:
-    for each in dis.get_instructions(code):
-        op, arg = each.opname, each.arg or 0
-        if op in ("EXTENDED_ARG", "PRECALL", "KW_NAMES"):
-            continue
-        if "FAST" in op and isinstance(each.argval, tuple):  # Python 3.13 joins two instructions.
-            for action, name in zip(re.findall("LOAD|STORE", op), each.argval, strict=True):
-                yield _Step(f"{action}_FAST", name, arg, each.offset, 1 if action == "LOAD" else -1)
-        else:
-            # Python 3.11 has an instruction before CALL that takes the arguments, and is left out here.
-            effect = -arg - 1 if op == "CALL" else dis.stack_effect(each.opcode, each.arg, jump=False)
-            is_jump = each.opcode in dis.hasjrel or each.opcode in dis.hasjabs
-            jump = dis.stack_effect(each.opcode, each.arg, jump=True) if is_jump else None
-            yield _Step(op, each.argval, arg, each.offset, effect, jump)
-
-
-#: Instructions that take values from the stack and put none there. Others replace what they take.
-_TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
-#: Modules that load what they contain when it is asked for. Of others this could take long.
-_LAZY = ("concoord_ray", "concurrent.futures")
-#: Functions for which the order of their argument does not matter.
-_ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
-#: Functions that write texts for people.
-_WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
+def _effect(step: dis.Instruction, *, jump: bool = False) -> int:
+    """Return the change of the stack's height. That of CALL includes that of Python 3.11's PRECALL."""
+    return -(step.arg or 0) - 1 if step.opname == "CALL" else dis.stack_effect(step.opcode, step.arg, jump=jump)
 
 
 class _Function:
@@ -350,12 +309,12 @@ class _Function:
         self._globals = names
         self._steps = list(_steps(code))
         self._at = 0
-        self._stores = Counter(step.name for step in self._steps if step.op in ("STORE_FAST", "STORE_DEREF"))
+        self._stores = Counter(step.argval for step in self._steps if step.opname in ("STORE_FAST", "STORE_DEREF"))
         #: The known values of variables that are set once.
         self._known = {name: value for name, value in known.items() if not self._stores[name]}
         self._stores.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
         #: Exception handlers take values that no instruction has put there: hence the blanks, enough for all of them.
-        self._stack = [_BLANK] * (50 - sum(min(step.effect, 0) for step in self._steps))
+        self._stack = [_BLANK] * (50 - sum(min(_effect(step), 0) for step in self._steps))
 
     def read(self) -> None:
         """Read the function, and then those that are defined in it."""
@@ -364,26 +323,25 @@ class _Function:
         for at, step in enumerate(self._steps):
             self._at = at
             del stack[heights.get(step.offset, len(stack)) :]  # Another branch of the same expression.
-            if step.jump is not None:
-                heights.setdefault(step.name, len(stack) + step.jump)
-            result = self._result(step)
-            if step.effect > 0:
-                stack += [result or _BLANK] * step.effect
-            elif result is None and (step.effect == 0 or step.op.startswith(_TAKE_ONLY)):
-                del stack[len(stack) + step.effect :]
-            else:
-                stack[len(stack) + step.effect - 1 :] = [result or _BLANK]
+            if step.opcode in dis.hasjrel or step.opcode in dis.hasjabs:
+                heights.setdefault(step.argval, len(stack) + _effect(step, jump=True))
+            result, effect = self._result(step), _effect(step)
+            stack[len(stack) + min(effect, 0) :] = [result or _BLANK] * effect
+            if result or (effect < 0 and not step.opname.startswith(_TAKE_ONLY)):
+                stack[-1] = result or _BLANK
         for inner in self._code.co_consts:
             if isinstance(inner, CodeType):
                 outer = {name: self._known[name] for name in inner.co_freevars if name in self._known}
                 _Function(self._scan, inner, self._globals, outer).read()
 
     def _note(self, what: str, rule: Rule, attribute: str | None = None) -> None:
-        self._scan.note(self._code, self._steps[self._at].offset, what, rule, attribute)
+        code, offset = self._code, self._steps[self._at].offset
+        line = next((line for first, last, line in code.co_lines() if first <= offset < last), None)
+        self._scan.note(code.co_filename, line or code.co_firstlineno, what, rule, attribute)
 
-    def _result(self, step: _Step) -> _Value | None:
+    def _result(self, step: dis.Instruction) -> _Value | None:
         """Return what is known of the value that an instruction puts on the stack."""
-        op, name, stack = step.op, step.name, self._stack
+        op, name, stack = step.opname, step.argval, self._stack
         top = stack[-1]
         if op.startswith(("LOAD_FAST", "LOAD_DEREF")):
             value = self._known.get(name, _BLANK)
@@ -401,16 +359,16 @@ class _Function:
         if op.startswith("CALL") and "INTRINSIC" not in op:
             return self._call(step)
         if op in ("PUSH_NULL", "DUP_TOP", "COPY"):
-            return stack[-step.arg or -1]
+            return stack[-(step.arg or 1)]
         if op == "BUILD_SET":
             return _Value(cls=set)
         if op.startswith(("BINARY", "INPLACE")):  # Of two sets it gives a set.
             return stack[-2] if stack[-2].is_set or stack[-2].attribute else None
         if op.startswith(("FORMAT", "CONVERT")):
-            self._show(stack[step.effect - 1])
+            self._show(stack[_effect(step) - 1])
             return _Value(cls=str)
         if op in ("SWAP", "ROT_TWO"):
-            other = -step.arg or -2
+            other = -(step.arg or 2)
             stack[-1], stack[other] = stack[other], top
         elif op.startswith("ROT"):
             stack[-4:] = [_BLANK] * 4
@@ -430,7 +388,7 @@ class _Function:
     def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
         """Read the function that a name stands for, since whatever gets it will call it."""
         if obj is os.environ:
-            self._note("os.environ", _bans(len(sys.modules))[id(obj)].rule)
+            self._note("os.environ", _bans(len(sys.modules))[id(obj)][0])
         elif _is_code(obj):
             self._scan.read(obj, cls)
         return _Value(name, obj)
@@ -457,16 +415,16 @@ class _Function:
                 return value
         return _Value(name, attribute=None if isinstance(of.obj, type) else attribute)
 
-    def _call(self, step: _Step) -> _Value:
-        at = len(self._stack) + step.effect
-        if sys.version_info < (3, 11) and step.op != "CALL_METHOD":
+    def _call(self, step: dis.Instruction) -> _Value:
+        at = len(self._stack) + _effect(step)
+        if sys.version_info < (3, 11) and step.opname != "CALL_METHOD":
             at -= 1
         callee, arg = self._stack[at], (*self._stack[at + 1 :], _BLANK)[0]
         obj = callee.obj
-        ban = _bans(len(sys.modules)).get(id(obj))
-        if ban is not None:
-            if (99 if step.op == "CALL_FUNCTION_EX" else step.arg) <= ban.most:
-                self._note(ban.what, ban.rule)
+        if ban := _bans(len(sys.modules)).get(id(obj)):
+            rule, what, most, _ = ban
+            if (99 if step.opname == "CALL_FUNCTION_EX" else step.arg or 0) <= most:
+                self._note(what, rule)
         elif callee.name == "remote" and obj is None and callee.attribute in (None, "RemoteFunction.remote"):
             self._note(".remote()", _REMOTE)
         elif any(obj is each for each in (str, repr, ascii, format)):
@@ -485,11 +443,11 @@ class _Function:
     def _is_loop(self) -> bool:
         """Return whether the iterator just made is for a loop, or a comprehension whose result has an order."""
         for step in self._steps[self._at + 1 :]:
-            if step.op.startswith("CALL"):  # Up to Python 3.11 comprehensions are functions.
-                before = [each.name.co_name for each in self._steps[: self._at] if isinstance(each.name, CodeType)]
+            if step.opname.startswith("CALL"):  # Up to Python 3.11 comprehensions are functions.
+                before = [each.argval.co_name for each in self._steps[: self._at] if inspect.iscode(each.argval)]
                 return before[-1:] in (["<listcomp>"], ["<dictcomp>"])
-            if step.op in ("FOR_ITER", "BUILD_LIST", "BUILD_MAP", "BUILD_SET"):
-                return step.op != "BUILD_SET"
+            if step.opname in ("FOR_ITER", "BUILD_LIST", "BUILD_MAP", "BUILD_SET"):
+                return step.opname != "BUILD_SET"
         return False
 
     def _order(self, value: _Value) -> None:

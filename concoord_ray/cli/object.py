@@ -94,9 +94,9 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigurationError(f"{place.name} cannot be looked at: {type(error).__name__}: {said(error)}.") from error
     check_names(cls, methods)
     for finding in found:
-        if finding.is_sure and options.safe:
+        if finding.rule.is_sure and options.safe:
             raise ConfigurationError(str(finding))
-        say(f"warning: {finding}", always=finding.is_sure)
+        say(f"warning: {finding}", always=finding.rule.is_sure)
     command = f"concoord object -o {place.name} -p {options.proxytype}"
     _write(place.proxy, f"# Written by: {command}\n", text, force=options.force)
     print(f"Wrote {os.path.relpath(place.proxy)}: from {place.proxy_module} import {place.class_name}")
