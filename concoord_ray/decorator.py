@@ -34,6 +34,13 @@ P = ParamSpec("P")
 #: The result of ``.remote()``: ``Handle[T]``, or a subclass that knows the methods of ``T``.
 H_co = TypeVar("H_co", bound=Handle[Any], covariant=True)
 
+_OURS = f"{__name__.partition('.')[0]}."
+
+_warned: WeakSet[type] = WeakSet()
+
+#: Maximum length of an argument's text.
+_LONGEST_TEXT = 80
+
 
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
@@ -88,7 +95,7 @@ class ReplicatedClass(Generic[P, H_co]):
         given = resolved(args, kwargs)
         creation = self._creation(*given)
         info: ObjectInfo = attachment.client.call(creation)
-        return self._handle(attachment, creation, info, _said(self._cls, *given))
+        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
@@ -96,7 +103,7 @@ class ReplicatedClass(Generic[P, H_co]):
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given)
         info: ObjectInfo = await attachment.client.call_async(creation)
-        return self._handle(attachment, creation, info, _said(self._cls, *given))
+        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
     def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, said: dict[str, str]) -> H_co:
         _warn_of_edit(self._cls, creation, info)
@@ -116,7 +123,7 @@ class ReplicatedClass(Generic[P, H_co]):
             args=encode_arguments(args, kwargs),
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
-            given=_said(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
+            given=_argument_texts(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
             about=shipped.about,
         )
 
@@ -129,7 +136,6 @@ class _Shipped(NamedTuple):
     about: About
 
 
-_OURS = f"{__name__.partition('.')[0]}."
 _last_shipped: WeakKeyDictionary[type, _Shipped] = WeakKeyDictionary()
 
 
@@ -242,9 +248,6 @@ class EditedClassWarning(UserWarning):
     """An existing object is of another version of its class, and keeps that version's methods."""
 
 
-_warned: WeakSet[type] = WeakSet()
-
-
 def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
     if info.about.class_id == creation.about.class_id or cls in _warned:
         return
@@ -273,7 +276,9 @@ class ArgumentsIgnored(UserWarning):
     """``get_if_exists=True`` found an object that was created with other arguments; it stays as it is."""
 
 
-def _said(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults: bool = False) -> dict[str, str]:
+def _argument_texts(
+    cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults: bool = False
+) -> dict[str, str]:
     """Return constructor arguments as text, by name: only those whose texts are equal if they are, such as numbers."""
     try:
         bound = inspect.signature(cls).bind(*args, **kwargs)
@@ -288,10 +293,6 @@ def _said(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults:
             digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]
             said[name] = text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}... (SHA-256 {digest}...)"
     return said
-
-
-#: Maximum length of an argument's text.
-_LONGEST_TEXT = 80
 
 
 def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:

@@ -36,7 +36,7 @@ PATIENCE_S = 60.0
 
 
 @dataclass
-class Record:
+class WorkerLog:
     """One worker's log. Times are readings of the machine's monotonic clock, in seconds."""
 
     #: For each acknowledged increment: when it was called, when it was answered, and the answer.
@@ -56,10 +56,10 @@ class Worker:
 
         self._acquire, self._release = partial(call, semaphore.acquire), partial(call, semaphore.release)
         self._increment = partial(call, counter.increment)
-        self._record = Record()
+        self._record = WorkerLog()
         self._is_over = threading.Event()
 
-    def work(self) -> Record:
+    def work(self) -> WorkerLog:
         """Work until ``stop`` is called."""
         while not self._is_over.is_set():
             self._acquire()
@@ -82,14 +82,14 @@ class Worker:
         return len(increments), next((answered for called, answered, _ in increments if called >= since_s), None)
 
 
-def check_increments(records: Iterable[Record], value: int) -> tuple[bool, str]:
+def check_increments(records: Iterable[WorkerLog], value: int) -> tuple[bool, str]:
     """Check that each acknowledged increment counted once: the answers are 1, 2, 3, ... up to the counter's value."""
     answers = sorted(answer for record in records for _, _, answer in record.increments)
     text = f"{len(answers):,} increments were acknowledged, and the counter is at {value:,}"
     return answers == list(range(1, value + 1)), text
 
 
-def check_holders(records: Iterable[Record], permits: int) -> tuple[bool, str]:
+def check_holders(records: Iterable[WorkerLog], permits: int) -> tuple[bool, str]:
     """Check that there were never more holders at once than permits."""
     holds = list(chain.from_iterable(record.holds for record in records))
     steps = sorted(chain.from_iterable(((start, 1), (end, -1)) for start, end in holds))
@@ -130,7 +130,7 @@ class Demo:
         self._kill_leader(ensemble, workers)
         self._watch(workers, WORK_S)
         ray.get([worker.stop.remote() for worker in workers])
-        records: list[Record] = ray.get(work, timeout=PATIENCE_S)
+        records: list[WorkerLog] = ray.get(work, timeout=PATIENCE_S)
 
         free = sum(semaphore.acquire(blocking=False) for _ in range(PERMITS + 1))
         checks = [

@@ -33,7 +33,7 @@ from concoord_ray import logs
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import ask, attachment_to, detach
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus, build, destroy, gather_status, resize
-from concoord_ray.cluster.records import Holder, Plan, Rescued, Run
+from concoord_ray.cluster.records import NameRecord, Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_data, find_replaced, is_displaced, next_generation
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
@@ -62,6 +62,7 @@ from concoord_ray.rsm.snapshot import header as snapshot_header
 from concoord_ray.storage.files import checked_target, machine_faults, make_directory, read_file, write_file
 
 logger = logging.getLogger(__name__)
+
 DEFAULT_ENSEMBLE = "default"
 _LOOK_AGAIN_S = 0.1
 #: Time without a leader before the nodes are asked where the members' data are.
@@ -182,7 +183,7 @@ def init(
 
 def _start(name: str, config: Config, until_s: float, *, has_data: bool = False) -> Plan:
     """Return the plan of the ensemble, once all of its actors run."""
-    plan, is_ours = _begun(name, config, until_s, has_data=has_data)
+    plan, is_ours = _find_or_propose(name, config, until_s, has_data=has_data)
     if not records.is_running(plan):
         try:
             build(plan, until_s)
@@ -213,7 +214,7 @@ def _is_displaced(plan: Plan, until_s: float) -> bool:
     return False
 
 
-def _begun(name: str, config: Config, until_s: float, *, has_data: bool) -> tuple[Plan, bool]:
+def _find_or_propose(name: str, config: Config, until_s: float, *, has_data: bool) -> tuple[Plan, bool]:
     """Return the plan that holds the name, and whether it was proposed here, from data if there are any."""
     while True:
         held = _await_end(name, until_s)
@@ -228,7 +229,7 @@ def _begun(name: str, config: Config, until_s: float, *, has_data: bool) -> tupl
             return run.plan, True
 
 
-def _await_end(name: str, until_s: float) -> Holder:
+def _await_end(name: str, until_s: float) -> NameRecord:
     """Return what holds the name, after waiting while it is being stopped."""
     while (held := records.find_holder(name)).is_ending:
         if time.monotonic() > until_s:
@@ -335,7 +336,7 @@ def delete(target: str | Handle[Any], *, ensemble: str = DEFAULT_ENSEMBLE) -> No
     handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1]))
 
 
-class _State(NamedTuple):
+class _RecoveredState(NamedTuple):
     """A state to start the new ensemble from."""
 
     data: bytes
@@ -404,7 +405,7 @@ def recover(
     last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     known = (state.generation, 0 if old is None else old.generation, last_generation)
     generation = next_generation(known, time.time())
-    undone = "" if old is None or source is None else _undone(old, head)
+    undone = "" if old is None or source is None else _describe_loss(old, head)
     rescued = last.file
     if rescued is None and old is not None and source is None:
         rescued = _rescue(old, last.data)
@@ -483,7 +484,7 @@ def checked_source(source: str | Path) -> Path:
     return path
 
 
-def _undone(old: Plan, head: SnapshotHeader) -> str:
+def _describe_loss(old: Plan, head: SnapshotHeader) -> str:
     """Return a text that says how much of the replaced ensemble is lost, as far as its replicas report it."""
     reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
     if reached == 0:
@@ -493,9 +494,9 @@ def _undone(old: Plan, head: SnapshotHeader) -> str:
     return f"; the ensemble that it replaces was {max(0, reached - head.next_slot)} slots further, at slot {reached}"
 
 
-def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s: float) -> _State:
+def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s: float) -> _RecoveredState:
     if source is not None:
-        return _State(read_file(checked_source(source))[1], f"the backup {source}")
+        return _RecoveredState(read_file(checked_source(source))[1], f"the backup {source}")
     if old is None:
         raise ConfigurationError(f"There is no ensemble called {name!r} to recover: give source=, a backup's file.")
     found = gather_status(old)
@@ -510,7 +511,7 @@ def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s:
     return _furthest_state(old, found, until_s)
 
 
-def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _State:
+def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _RecoveredState:
     """Return the most advanced state: of replicas that are alive or have left, or from an interrupted recovery."""
     states = [*_states_of_those_that_left(old, found, until_s), *_rescued_states(old)]
     best = max(states, key=lambda state: snapshot_header(state.data).next_slot, default=None)
@@ -523,10 +524,10 @@ def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _State:
             why = "A recovery of the ensemble {name!r} from a backup has not come to its end"
         raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
     index, data = _state_of_any(old, living, until_s)
-    return _State(data, f"replica {index}")
+    return _RecoveredState(data, f"replica {index}")
 
 
-def _rescued_states(old: Plan) -> list[_State]:
+def _rescued_states(old: Plan) -> list[_RecoveredState]:
     """Return the state that an interrupted recovery has kept, if there is one."""
     if old.rescued is None:
         return []
@@ -536,10 +537,10 @@ def _rescued_states(old: Plan) -> list[_State]:
             f"which is not on this machine. Call recover() there, or copy the file and give its path as source=."
         )
     data = read_file(Path(old.rescued.path))[1]
-    return [_State(data, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
+    return [_RecoveredState(data, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
 
 
-def _states_of_those_that_left(old: Plan, found: EnsembleStatus, until_s: float) -> list[_State]:
+def _states_of_those_that_left(old: Plan, found: EnsembleStatus, until_s: float) -> list[_RecoveredState]:
     """Return the states of replicas that have left because of a fault, as far as they answer."""
     states = []
     for replica in found.replicas:
@@ -551,7 +552,7 @@ def _states_of_those_that_left(old: Plan, found: EnsembleStatus, until_s: float)
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:
-            states.append(_State(data, f"replica {replica.index}, which has left"))
+            states.append(_RecoveredState(data, f"replica {replica.index}, which has left"))
     return states
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.demo import Record, check_holders, check_increments
+from concoord_ray.demo import WorkerLog, check_holders, check_increments
 
 
-def counted(*values: int) -> Record:
-    return Record(increments=[(at, at + 0.5, value) for at, value in enumerate(values)])
+def counted(*values: int) -> WorkerLog:
+    return WorkerLog(increments=[(at, at + 0.5, value) for at, value in enumerate(values)])
 
 
 @pytest.mark.parametrize(
@@ -25,13 +25,15 @@ def counted(*values: int) -> Record:
         ([counted(1, 2), counted(2)], 3, False),  # Two were given the same answer.
     ],
 )
-def test_check_increments_finds_lost_and_repeated_ones(records: list[Record], value: int, is_right: bool) -> None:
+def test_check_increments_finds_lost_and_repeated_ones(records: list[WorkerLog], value: int, is_right: bool) -> None:
     assert check_increments(records, value)[0] == is_right
 
 
 def test_check_holders_finds_one_too_many() -> None:
-    assert check_holders([Record(holds=[(0, 2), (2, 4)]), Record(holds=[(1, 3), (3, 5)])], 2)[0]
-    assert not check_holders([Record(holds=[(0, 2)]), Record(holds=[(1, 3)]), Record(holds=[(1.5, 1.6)])], 2)[0]
+    assert check_holders([WorkerLog(holds=[(0, 2), (2, 4)]), WorkerLog(holds=[(1, 3), (3, 5)])], 2)[0]
+    assert not check_holders([WorkerLog(holds=[(0, 2)]), WorkerLog(holds=[(1, 3)]), WorkerLog(holds=[(1.5, 1.6)])], 2)[
+        0
+    ]
     assert not check_holders([], 2)[0]  # Without holders, nothing was tested.
 
 

@@ -51,7 +51,7 @@ def test_get_if_exists_warns_if_a_condition_has_another_lock() -> None:
 
 
 def test_long_arguments_with_the_same_beginning_are_told_apart() -> None:
-    said = [decorator._said(objects.Counter, ("x" * 1000 + end,), {}) for end in "ab"]
+    said = [decorator._argument_texts(objects.Counter, ("x" * 1000 + end,), {}) for end in "ab"]
     assert said[0] != said[1]
     assert len(said[0]["value"]) < 150
 

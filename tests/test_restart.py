@@ -14,7 +14,7 @@ import ray
 from concoord_ray.cluster import records, restart
 from concoord_ray.cluster.restart import (
     DiskScan,
-    Kept,
+    NodeData,
     _is_displaced,
     find_data,
     judge,
@@ -32,7 +32,7 @@ from tests.storage.pieces import flip, opened
 from tests.storage.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped
 
 OTHER = "f" * 32
-Finds = list[tuple[str, Kept]]
+Finds = list[tuple[str, NodeData]]
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_judge_refuses_data_of_an_earlier_version(tmp_path: Path) -> None:
 
 def test_judge_reports_an_ensemble_without_a_manifest_beside_a_complete_one(disk: Disk, tmp_path: Path) -> None:
     (known,) = finds(disk)
-    unknown = ("another node", Kept(OTHER, {}, {3: 50}, may_have_begun=True))
+    unknown = ("another node", NodeData(OTHER, {}, {3: 50}, may_have_begun=True))
     assert OTHER in judge(str(tmp_path), NAME, [known, unknown])[1]
 
 
@@ -189,7 +189,7 @@ def replicates(index: int, applied_slot: int) -> MemberReport:
 def test_acceptors_that_run_without_their_data_are_displaced(disk: Disk) -> None:
     ((_, kept),) = finds(disk)
 
-    def idle(*indices: int) -> list[Kept]:
+    def idle(*indices: int) -> list[NodeData]:
         return [msgspec.structs.replace(kept, acceptors={i: kept.acceptors[i]}, replicas={}) for i in indices]
 
     newborn = [runs(index, run_id=2) for index in range(3)]
@@ -215,9 +215,9 @@ def test_replicas_that_run_without_the_only_snapshot_are_displaced(disk: Disk) -
 class Nodes:
     """Scripted rounds of Ray's list of nodes, and of the results of tasks on them; the last is repeated."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, *rounds: dict[str, list[Kept] | Exception | None]) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *rounds: dict[str, list[NodeData] | Exception | None]) -> None:
         self._rounds = list(rounds)
-        self._now: dict[str, list[Kept] | Exception | None] = {}
+        self._now: dict[str, list[NodeData] | Exception | None] = {}
         monkeypatch.setattr(records, "find_plan", lambda _: None)
         monkeypatch.setattr(restart, "_LOOK_AGAIN_S", 0.0)
         monkeypatch.setattr(restart, "_on", lambda node, _: SimpleNamespace(remote=lambda *_: node))

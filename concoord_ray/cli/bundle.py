@@ -30,7 +30,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from concoord_ray.cli.object import proxy_source
-from concoord_ray.cli.user_classes import Place, load, locate
+from concoord_ray.cli.user_classes import ClassLocation, load, locate
 from concoord_ray.errors import ConfigurationError
 
 _OURS = __name__.partition(".")[0]
@@ -161,7 +161,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
         yield f"{place.proxy_module.replace('.', '/')}.py", proxy.encode()
 
 
-def _modules(place: Place) -> Iterator[Path]:
+def _modules(place: ClassLocation) -> Iterator[Path]:
     """Yield the module of a class, and everything that it imports from the same directory."""
     elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
     seen: set[str] = set()

@@ -59,6 +59,38 @@ _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _MASTER, _UPDATE, _ROUTE53 = 1, 2, 3
 
+DNS_PORT = 53
+#: Cache lifetime of an answer, also a negative one.
+_TTL_S = 5
+_LOOK_S = 1.0
+#: Timeout of each search for another ensemble, when the known one does not answer.
+_CONNECT_TIMEOUT_S = 5.0
+#: Interval of comparing another nameserver's records with the wanted ones, though nothing has changed.
+_COMPARE_EVERY_S = 300.0
+
+#: The largest datagram that no network fragments (DNS flag day 2020).
+_MAX_DATAGRAM_BYTES = 1232
+#: No valid query is longer. The rest of a longer one is not parsed, since that could take long.
+_MAX_QUERY_BYTES = 512
+_MAX_STREAM_BYTES = 65535
+_MAX_CONNECTIONS = 200
+#: Timeout of a connection that is idle, or not read.
+_IDLE_S = 10.0
+
+#: Prefix of the TXT record that shows that a domain's records are ours.
+_TXT_PREFIX = "concoord view"
+_TYPES = (RdataType.SOA, RdataType.NS, RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
+
+#: The types that are written to other nameservers, whose zones have NS and SOA records of their own.
+_WRITTEN_TYPES = (RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
+
+Records = Mapping[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset]
+
+_KEY = re.compile(
+    r"""key\s+"?(?P<name>[^\s"]+)"?\s*\{\s*"""
+    r"""algorithm\s+"?(?P<algorithm>[\w.-]+)"?\s*;\s*secret\s+"?(?P<secret>[\w+/=]+)"?\s*;\s*\}"""
+)
+
 
 def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
     """Add the subcommand."""
@@ -148,34 +180,6 @@ def run(options: argparse.Namespace) -> int:
 # Records.
 
 
-DNS_PORT = 53
-#: Cache lifetime of an answer, also a negative one.
-_TTL_S = 5
-_LOOK_S = 1.0
-#: Timeout of each search for another ensemble, when the known one does not answer.
-_CONNECT_TIMEOUT_S = 5.0
-#: Interval of comparing another nameserver's records with the wanted ones, though nothing has changed.
-_COMPARE_EVERY_S = 300.0
-
-#: The largest datagram that no network fragments (DNS flag day 2020).
-_MAX_DATAGRAM_BYTES = 1232
-#: No valid query is longer. The rest of a longer one is not parsed, since that could take long.
-_MAX_QUERY_BYTES = 512
-_MAX_STREAM_BYTES = 65535
-_MAX_CONNECTIONS = 200
-#: Timeout of a connection that is idle, or not read.
-_IDLE_S = 10.0
-
-#: Prefix of the TXT record that shows that a domain's records are ours.
-_MARK = "concoord view"
-_TYPES = (RdataType.SOA, RdataType.NS, RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
-
-#: The types that are written to other nameservers, whose zones have NS and SOA records of their own.
-_WRITTEN = (RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
-
-Records = Mapping[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset]
-
-
 def parse_domain(text: str) -> dns.name.Name:
     """Return the domain. Raises ConfigurationError if it is invalid, or too long for the names below it."""
     try:
@@ -222,7 +226,7 @@ def records_of(
         add_address(_host_name(each.host, domain), each.host)
         add_address(domain, each.host)
     view = directory.newest_view()
-    add(domain, RdataType.TXT, f'"{_MARK} {"none" if view is None else view.epoch}"')
+    add(domain, RdataType.TXT, f'"{_TXT_PREFIX} {"none" if view is None else view.epoch}"')
     for report in directory.members:
         if report.member.role is Role.REGISTRY or (view is not None and view.has(report.member)):
             add(domain, RdataType.TXT, f'"{report.member.role} {report.member.index} {report.address}"')
@@ -464,7 +468,7 @@ class _Datagrams(asyncio.DatagramProtocol):
 # Writing to other nameservers.
 
 
-class _Elsewhere(ABC):
+class _RemoteZone(ABC):
     """Records on another nameserver. Only our own are changed, and only where they differ."""
 
     def __init__(self, domain: dns.name.Name, place: str) -> None:
@@ -475,7 +479,7 @@ class _Elsewhere(ABC):
         """See ``Publisher``. Raises ConfigurationError if the domain has records that are not ours."""
         there = self._read()
         texts = there.get((self._domain, RdataType.TXT), ())
-        is_ours = any(text.startswith(_MARK.encode()) for rdata in texts for text in rdata.strings)
+        is_ours = any(text.startswith(_TXT_PREFIX.encode()) for rdata in texts for text in rdata.strings)
         if not is_ours and any(name == self._domain for name, _ in there):
             raise ConfigurationError(
                 f"{_plain(self._domain)} has records of somebody else at {self._place}, which would be lost: give -n a "
@@ -500,7 +504,7 @@ class _Elsewhere(ABC):
         """Make all these changes, or raise ConcoordError."""
 
 
-class Master(_Elsewhere):
+class Master(_RemoteZone):
     """Another nameserver that takes DNS UPDATE (RFC 2136) for the zone that is or contains the domain."""
 
     def __init__(self, domain: dns.name.Name, where: str, key: dns.tsig.Key | None = None) -> None:
@@ -554,12 +558,6 @@ class Master(_Elsewhere):
         return response
 
 
-_KEY = re.compile(
-    r"""key\s+"?(?P<name>[^\s"]+)"?\s*\{\s*"""
-    r"""algorithm\s+"?(?P<algorithm>[\w.-]+)"?\s*;\s*secret\s+"?(?P<secret>[\w+/=]+)"?\s*;\s*\}"""
-)
-
-
 def read_key(path: str) -> dns.tsig.Key:
     """Read a key from a file as ``tsig-keygen`` writes it. Raises ConfigurationError if there is none."""
     try:
@@ -571,7 +569,7 @@ def read_key(path: str) -> dns.tsig.Key:
     raise ConfigurationError(f"--key {path}: it has no key as tsig-keygen writes it.")
 
 
-class Route53(_Elsewhere):
+class Route53(_RemoteZone):
     """A zone at Amazon Route 53, accessed with the credentials that AWS's own tools use."""
 
     def __init__(self, domain: dns.name.Name, zone: str | None = None) -> None:
@@ -606,7 +604,7 @@ class Route53(_Elsewhere):
                 name, kind = dns.name.from_text(each["Name"]), dns.rdatatype.from_text(each["Type"])
                 if not name.is_subdomain(self._domain):
                     return found
-                if (name in (self._domain, _service(self._domain)) or self._is_host(name)) and kind in _WRITTEN:
+                if (name in (self._domain, _service(self._domain)) or self._is_host(name)) and kind in _WRITTEN_TYPES:
                     found[name, kind] = dns.rdataset.Rdataset(IN, kind, ttl=each.get("TTL", 0))
                     for value in each.get("ResourceRecords", ()):  # Aliases have none.
                         found[name, kind].add(dns.rdata.from_text(IN, kind, value["Value"]))

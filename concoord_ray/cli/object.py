@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray import errors, objects
 from concoord_ray.cli import user_classes
-from concoord_ray.cli.user_classes import Place
+from concoord_ray.cli.user_classes import ClassLocation
 from concoord_ray.determinism import findings
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.rsm.codec import said
@@ -32,6 +32,60 @@ from concoord_ray.rsm.command import MethodFlag
 from concoord_ray.rsm.methods import OPERATORS, callers_signature, check_names, getter, method_flags
 
 _CHECKSUM = "# Checksum of the rest: "
+
+_HARMLESS_MODULES, _BUILTINS, _SPECIAL = (
+    frozenset(names.split())
+    for names in (
+        """
+        __future__ abc array base64 binascii bisect calendar cmath collections colorsys contextlib copy dataclasses
+        datetime decimal difflib enum fractions functools graphlib hashlib heapq hmac html itertools json keyword math
+        numbers operator queue random re statistics string struct textwrap time typing typing_extensions unicodedata
+        uuid zlib zoneinfo
+        """,
+        # Builtins that run code, open files, or return the variables of modules.
+        "breakpoint compile copyright credits eval exec exit globals help input license locals open quit vars",
+        # Double-underscore names that are operators, or only describe their object.
+        """
+        abs add aenter aexit aiter all and anext annotations await bool bytes call ceil class complex concoordinit
+        contains copy deepcopy delitem divmod doc enter eq exit file float floor floordiv format ge getitem getnewargs
+        getstate gt hash iadd iand ifloordiv ilshift imatmul imod imul index init int invert ior ipow irshift isub iter
+        itruediv ixor le len length_hint lshift lt main match_args matmul missing mod module mul name ne neg new next or
+        pos post_init pow qualname radd rand rdivmod repr reversed rfloordiv rlshift rmatmul rmod rmul ror round rpow
+        rrshift rshift rsub rtruediv rxor setitem setstate slots str sub truediv trunc version xor
+        """,
+    )
+)
+#: This package's modules for replicated classes, by their names here and in ConCoord.
+_OUR_MODULES = re.compile(
+    r"(concoord|concoord_ray)(\.(object|objects|threadingobject|errors|rsm\.(context|inspection|methods|wait_queue))(\..*)?)?"
+)
+#: Functions of this package that replicated classes may use.
+_OUR_FUNCTIONS = frozenset({"blocking", "gives_back", "now", "random", "readonly", "replicated", "takes", "when"})
+#: Functions that take an attribute's name. The name must be a literal, so that it can be checked.
+_BY_NAME = frozenset({"getattr", "setattr", "delattr"})
+#: Attributes that lead from a generator, traceback or frame to its caller's variables, or from a class to all others;
+#: and functions that look up attributes by name, or evaluate annotations.
+_INSIDES = re.compile(
+    r"(ag|cr|gi|tb)_(await|code|frame|next|yieldfrom)|f_(back|builtins|code|globals|locals)|mro|attrgetter|methodcaller"
+    r"|Formatter|ForwardRef|evaluate_forward_ref|get_annotations|get_type_hints|singledispatch(method)?"
+)
+_DUNDER = re.compile(r"__(\w+)__")
+#: Syntax with local variables of its own.
+_SCOPES = (
+    *(ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda),
+    *(ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
+)
+
+_LINE_LENGTH = 88
+#: The module with the base class and decorators of proxies.
+_RUNTIME = "concoord_ray.client.proxy"
+_CONSTRUCTOR = "__concoordinit__"
+#: A longer default is not written out.
+_LONGEST_DEFAULT = 50
+_MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
+
+_IN_TYPES = (ast.Subscript, ast.Attribute, ast.Tuple, ast.List, ast.BinOp, ast.BitOr, ast.Starred, ast.expr_context)
+_TYPE_VARIABLES = frozenset({"TypeVar", "ParamSpec", "TypeVarTuple"})
 
 
 def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
@@ -105,7 +159,7 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _check_harmless(place: Place) -> None:
+def _check_harmless(place: ClassLocation) -> None:
     if place.source is None:
         raise ConfigurationError(f"The source of {place.name} is not there to be looked at.")
     try:
@@ -145,48 +199,7 @@ def _checksum(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-_HARMLESS_MODULES, _BUILTINS, _SPECIAL = (
-    frozenset(names.split())
-    for names in (
-        """
-        __future__ abc array base64 binascii bisect calendar cmath collections colorsys contextlib copy dataclasses
-        datetime decimal difflib enum fractions functools graphlib hashlib heapq hmac html itertools json keyword math
-        numbers operator queue random re statistics string struct textwrap time typing typing_extensions unicodedata
-        uuid zlib zoneinfo
-        """,
-        # Builtins that run code, open files, or return the variables of modules.
-        "breakpoint compile copyright credits eval exec exit globals help input license locals open quit vars",
-        # Double-underscore names that are operators, or only describe their object.
-        """
-        abs add aenter aexit aiter all and anext annotations await bool bytes call ceil class complex concoordinit
-        contains copy deepcopy delitem divmod doc enter eq exit file float floor floordiv format ge getitem getnewargs
-        getstate gt hash iadd iand ifloordiv ilshift imatmul imod imul index init int invert ior ipow irshift isub iter
-        itruediv ixor le len length_hint lshift lt main match_args matmul missing mod module mul name ne neg new next or
-        pos post_init pow qualname radd rand rdivmod repr reversed rfloordiv rlshift rmatmul rmod rmul ror round rpow
-        rrshift rshift rsub rtruediv rxor setitem setstate slots str sub truediv trunc version xor
-        """,
-    )
-)
-#: This package's modules for replicated classes, by their names here and in ConCoord.
-_OURS = re.compile(
-    r"(concoord|concoord_ray)(\.(object|objects|threadingobject|errors|rsm\.(context|inspection|methods|wait_queue))(\..*)?)?"
-)
-#: Functions of this package that replicated classes may use.
-_OUR_FUNCTIONS = frozenset({"blocking", "gives_back", "now", "random", "readonly", "replicated", "takes", "when"})
-#: Functions that take an attribute's name. The name must be a literal, so that it can be checked.
-_BY_NAME = frozenset({"getattr", "setattr", "delattr"})
-#: Attributes that lead from a generator, traceback or frame to its caller's variables, or from a class to all others;
-#: and functions that look up attributes by name, or evaluate annotations.
-_INSIDES = re.compile(
-    r"(ag|cr|gi|tb)_(await|code|frame|next|yieldfrom)|f_(back|builtins|code|globals|locals)|mro|attrgetter|methodcaller"
-    r"|Formatter|ForwardRef|evaluate_forward_ref|get_annotations|get_type_hints|singledispatch(method)?"
-)
-_DUNDER = re.compile(r"__(\w+)__")
-#: Syntax with local variables of its own.
-_SCOPES = (
-    *(ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda),
-    *(ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
-)
+# Checking source code before it is imported.
 
 
 class Harm(NamedTuple):
@@ -214,7 +227,7 @@ def find_harm(source: Path, folder: Path) -> list[Harm]:
     found: list[Harm] = []
     files = _run_by_import(folder, source.relative_to(folder).with_suffix("").parts)
     for file in files:
-        look = _Look(file, folder, ast.parse(file.read_bytes(), filename=str(file)))
+        look = _HarmFinder(file, folder, ast.parse(file.read_bytes(), filename=str(file)))
         found += look.found
         files += [each for each in dict.fromkeys(look.others) if each not in files]
     return found
@@ -226,7 +239,9 @@ def _run_by_import(folder: Path, name: Sequence[str]) -> list[Path]:
     return [file for at in places for file in (at / "__init__.py", at.with_suffix(".py")) if file.is_file()]
 
 
-class _Look(ast.NodeVisitor):
+class _HarmFinder(ast.NodeVisitor):
+    """Finds what could do harm in the source of one module."""
+
     def __init__(self, file: Path, folder: Path, tree: ast.Module) -> None:
         self.found: list[Harm] = []
         #: Modules of the same author that this one imports.
@@ -281,7 +296,7 @@ class _Look(ast.NodeVisitor):
         """Check a module. The author's own is checked as source, even if it has the name of a harmless one."""
         own = _run_by_import(folder, name.split("."))
         self.others += own
-        if not own and (is_relative or not _is_known(name)):
+        if not own and (is_relative or not _is_harmless(name)):
             self._note(node, f"imports {name}, which is not among the modules that are known to do no harm")
 
     # Names.
@@ -380,18 +395,18 @@ class _Look(ast.NodeVisitor):
 
     def _judge_member(self, node: ast.AST, module: str, name: str) -> None:
         inner = _module_in(module, name)
-        if inner is not None and not _is_known(inner) and not inner.startswith("."):
+        if inner is not None and not _is_harmless(inner) and not inner.startswith("."):
             self._note(node, f"uses {module}.{name}, a module that could do harm")
-        elif _is_known(module) and name.startswith("_") and not _DUNDER.fullmatch(name):
+        elif _is_harmless(module) and name.startswith("_") and not _DUNDER.fullmatch(name):
             self._note(node, f"uses {module}.{name}, which is not for others")
         elif module in ("concoord", "concoord_ray") and inner is None and not _is_for_classes(name):
             self._note(node, f"uses {module}.{name}, which is not for replicated classes")
 
 
-def _is_known(module: str) -> bool:
+def _is_harmless(module: str) -> bool:
     """Return whether a module is known to be harmless."""
     top = module.partition(".")[0]
-    return bool({top, top.strip("_")} & _HARMLESS_MODULES) or _OURS.fullmatch(module) is not None
+    return bool({top, top.strip("_")} & _HARMLESS_MODULES) or _OUR_MODULES.fullmatch(module) is not None
 
 
 def _is_for_classes(name: str) -> bool:
@@ -406,19 +421,13 @@ def _module_in(module: str, name: str) -> str | None:
     The author's own modules are not imported for this: there the name is one of its modules, or a harmless one it has
     imported.
     """
-    if module.strip(".") == "" or not _is_known(module):
+    if module.strip(".") == "" or not _is_harmless(module):
         return f"{module}.{name}" if module.strip(".") == "" else name if name in _HARMLESS_MODULES else None
     member = vars(import_module(module)).get(name)  # ``vars`` imports none of our public names.
     return member.__name__ if isinstance(member, ModuleType) else None
 
 
-_LINE = 88
-#: The module with the base class and decorators of proxies.
-_RUNTIME = "concoord_ray.client.proxy"
-_CONSTRUCTOR = "__concoordinit__"
-#: A longer default is not written out.
-_LONGEST_DEFAULT = 50
-_MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
+# The source of a proxy.
 
 
 def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
@@ -443,7 +452,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     parts = [_docstring(inspect.cleandoc(cls.__doc__ or "") or f"A proxy of ``{name}``.")]
     if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only looked at.
         again = "Run the constructor of the object again, for everybody: see ``Proxy``."
-        parts.append(_Method(cls, "__init__", names).text(_CONSTRUCTOR, "constructs", "None", again))
+        parts.append(_ProxyMethod(cls, "__init__", names).text(_CONSTRUCTOR, "constructs", "None", again))
     parts += (_written(cls, method, flags, names, futures=futures) for method in methods)
     docstring = _docstring(
         f"A proxy of ``{name}``: its methods are those of the object that the ensemble has.\n\n"
@@ -468,7 +477,7 @@ def _in_order(cls: type, methods: Container[str]) -> Iterator[str]:
 
 def _written(cls: type, name: str, flags: Mapping[str, int], names: _Names, *, futures: bool) -> str:
     """Return the source of one method. Operators and properties always wait for their result."""
-    method = _Method(cls, name, names)
+    method = _ProxyMethod(cls, name, names)
     if name == "__enter__" and method.gives_itself():
         return method.text(name, "enters", names.own)
     result = method.annotation("return")
@@ -535,7 +544,7 @@ class _Names:
         for module, names in plain.items():
             names.sort(key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
             line = f"from {module} import {', '.join(names)}"
-            if len(line) > _LINE - 4:  # It may be indented.
+            if len(line) > _LINE_LENGTH - 4:  # It may be indented.
                 line = f"from {module} import (\n" + "".join(f"    {name},\n" for name in names) + ")"
             lines.append((module, line))
         return "\n".join(line for _, line in sorted(lines))
@@ -546,7 +555,7 @@ def _is_there(module: str) -> bool:
     return module == _RUNTIME or module.partition(".")[0] in sys.stdlib_module_names
 
 
-class _Method:
+class _ProxyMethod:
     """One method of the class, to be written into the proxy."""
 
     def __init__(self, cls: type, name: str, names: _Names) -> None:
@@ -579,11 +588,11 @@ class _Method:
     def _header(self, name: str, result: str) -> str:
         parameters = list(self._parameters())
         line = f"def {name}({', '.join(parameters)}) -> {result}:"
-        if len(line) <= _LINE - 4:
+        if len(line) <= _LINE_LENGTH - 4:
             return line
         lines = [f"def {name}(", *(f"    {each}," for each in parameters), f") -> {result}:"]
         # A formatter would break an annotation that is longer than a line.
-        return "\n".join(lines) + ("  # fmt: skip" if max(map(len, lines)) > _LINE - 4 else "")
+        return "\n".join(lines) + ("  # fmt: skip" if max(map(len, lines)) > _LINE_LENGTH - 4 else "")
 
     def _parameters(self) -> Iterator[str]:
         if self._signature is None:
@@ -788,10 +797,6 @@ class _Renaming(ast.NodeTransformer):
         else:
             raise _Unnameable
         return ast.Name(self._names.use(module, name), node.ctx)
-
-
-_IN_TYPES = (ast.Subscript, ast.Attribute, ast.Tuple, ast.List, ast.BinOp, ast.BitOr, ast.Starred, ast.expr_context)
-_TYPE_VARIABLES = frozenset({"TypeVar", "ParamSpec", "TypeVarTuple"})
 
 
 class _Quoting(ast.NodeTransformer):

@@ -275,7 +275,7 @@ def _add_ls(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _ls(options: argparse.Namespace) -> int:
-    """Print the names."""
+    """Print the names of the ensembles, or of the objects of one."""
     connect(options.address)
     show(options, partial(_names, options.name), lambda names: "\n".join(map(printable, names)))
     return 0
@@ -301,7 +301,7 @@ def _add_ps(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _ps(options: argparse.Namespace) -> int:
-    """Print the uses."""
+    """Print who holds what, and who waits."""
     connect(options.address)
     show(options, partial(ensemble.ps, ensemble=options.name, limit=options.limit), uses_as_text)
     return 0
@@ -392,7 +392,7 @@ def _add_inspect(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def _inspect(options: argparse.Namespace) -> int:
-    """Print the report."""
+    """Print the report on one object."""
     connect(options.address)
     look = partial(ensemble.inspect, options.object, ensemble=options.name, limit=options.limit)
     show(options, look, report_as_text, report_as_plain)

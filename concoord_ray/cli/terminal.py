@@ -93,6 +93,12 @@ _RAY_PORT = 6379
 #: Part of Ray's error if its clusters require a token, and this machine has none.
 _NO_TOKEN = "get-auth-token --generate"
 
+_LOOK_AGAIN_S = 0.05
+#: The prefixes of the two kinds of lock names.
+_MEMBER, _TURN = "terminal", "turn"
+#: The smallest bundle that Ray accepts.
+_SMALLEST_BUNDLE = {"memory": 1.0}
+
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     """Add both subcommands."""
@@ -474,11 +480,7 @@ def _be_silent() -> None:
         os.dup2(nowhere, 2)
 
 
-_LOOK_AGAIN_S = 0.05
-#: The prefixes of the two kinds of lock names.
-_MEMBER, _TURN = "terminal", "turn"
-#: The smallest bundle that Ray accepts.
-_NOTHING = {"memory": 1.0}
+# Which terminal has which member.
 
 
 class LeaveOutcome(enum.Enum):
@@ -630,7 +632,7 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
     if name in _taken(plan):  # Ray would log an error for a name in use.
         return None
     try:
-        group: PlacementGroup = placement_group([_NOTHING], name=f"{plan.group_name}:{name}")
+        group: PlacementGroup = placement_group([_SMALLEST_BUNDLE], name=f"{plan.group_name}:{name}")
     except ray.exceptions.RaySystemError:  # Another process was faster.
         return None
     return group

@@ -32,7 +32,7 @@ _OURS = __name__.partition(".")[0]
 _SHOWN_CLASSES = 10
 
 
-class Place(NamedTuple):
+class ClassLocation(NamedTuple):
     """The location of a class, found without running its module."""
 
     module: str
@@ -92,7 +92,7 @@ def load_class(name: str) -> type:
     return load(locate(name))
 
 
-def locate(name: str) -> Place:
+def locate(name: str) -> ClassLocation:
     """Find the module of a class without running it. Raises ConfigurationError if there is none."""
     parts = name.split(".")
     odd = [part for part in parts if not part.isidentifier() or keyword.iskeyword(part)]
@@ -106,7 +106,7 @@ def locate(name: str) -> Place:
             top = PathFinder.find_spec(parts[0], [folder])
             found = top and _inside(top, parts[1:-1], name)
             if found:
-                return Place(module, class_name, _source(found), top)
+                return ClassLocation(module, class_name, _source(found), top)
     real = _shipped_module(module, class_name) or module
     try:
         spec = find_spec(real)
@@ -117,10 +117,10 @@ def locate(name: str) -> Place:
             f"There is no module {module!r} in this directory, on PYTHONPATH or among the objects that come with "
             f"concoord_ray.{_meant(name, _shipped_names())}"
         )
-    return Place(module, class_name, _source(spec), None)
+    return ClassLocation(module, class_name, _source(spec), None)
 
 
-def load(place: Place) -> type:
+def load(place: ClassLocation) -> type:
     """Import the module of a class that was found, and return the class. Raises ConfigurationError if that fails."""
     real = _shipped_module(place.module, place.class_name) if place.top is None else None
     try:
@@ -192,7 +192,7 @@ def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
     return module
 
 
-def _where_and_what(error: BaseException, place: Place) -> str:
+def _where_and_what(error: BaseException, place: ClassLocation) -> str:
     """Return an exception as one line, with the last line of the user's module in its traceback."""
     what = f"{type(error).__name__}: {said(error)}".strip().splitlines()[0].rstrip(":.")
     if isinstance(error, SyntaxError) and error.filename:

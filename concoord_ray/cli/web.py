@@ -71,7 +71,7 @@ def run(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
-    state = State(options.name, partial(ensemble.status, options.name), partial(_uses, options.name, options.limit))
+    state = PageData(options.name, partial(ensemble.status, options.name), partial(_uses, options.name, options.limit))
     with Server(options.listen, options.port, state) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
         if not server.is_local:
@@ -115,7 +115,7 @@ class Observer:
             time.sleep(_PAUSE_S)
 
 
-class State:
+class PageData:
     """The page's data. Status and uses are queried separately: only the status is available without a leader."""
 
     def __init__(self, name: str, status: Callable[[], EnsembleStatus], uses: Callable[[], Any]) -> None:
@@ -133,7 +133,7 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, address: str, port: int, state: State) -> None:
+    def __init__(self, address: str, port: int, state: PageData) -> None:
         """Raises ConfigurationError if it cannot listen at the address."""
         self.state = state
         try:
@@ -142,7 +142,7 @@ class Server(ThreadingHTTPServer):
             raise ConfigurationError(f"-a {address}: give an IP address, 127.0.0.1 for this machine alone.") from None
         self.address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
-            super().__init__((address, port), Handler)
+            super().__init__((address, port), PageHandler)
         except (OSError, OverflowError) as error:
             text = f"Cannot listen at {address}, port {port}: {error}. Choose another by -p."
             raise ConfigurationError(text) from error
@@ -172,7 +172,7 @@ class Server(ThreadingHTTPServer):
         return f"[{address}]" if ":" in address else address
 
 
-class Handler(BaseHTTPRequestHandler):
+class PageHandler(BaseHTTPRequestHandler):
     """Answers the requests of one browser."""
 
     server: Server

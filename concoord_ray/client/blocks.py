@@ -42,8 +42,8 @@ class Taking(NamedTuple):
     timeout_s: float | None = None
 
 
-class _Block(Holding):
-    """The holding of one ``with`` statement, or of one ``__enter__`` by hand."""
+class _BlockState(Holding):
+    """The state of one ``with`` statement, or of one ``__enter__`` by hand."""
 
     __slots__ = ("client", "is_watched")
 
@@ -72,7 +72,7 @@ class _ExitFunction:
 
     def __get__(self, manager: object, owner: type | None = None) -> Callable[..., Any]:
         given = () if manager is None else (manager,)  # ``contextlib.ExitStack`` asks the class.
-        leave = functools.partial(self._leave, *given, block=_Block())
+        leave = functools.partial(self._leave, *given, block=_BlockState())
         _last.leave, _last.frame = weakref.ref(leave), id(sys._getframe(1))
         return leave
 
@@ -86,7 +86,7 @@ class ContextManager:
 
     def __init__(self) -> None:
         #: Blocks entered by calling ``__enter__`` by hand, by owner.
-        self._blocks: dict[str, list[_Block]] = {}
+        self._blocks: dict[str, list[_BlockState]] = {}
 
     def concoord_taking(self) -> Taking:
         """Return the calls that acquire and release the object, in the name of the caller."""
@@ -109,13 +109,13 @@ class ContextManager:
         client, take, giving_back, timeout_s = self.concoord_taking()
         return self._enter(client, take, timeout_s, self._entering(client, giving_back))
 
-    def _leave(self, *exception: Any, block: _Block) -> None:
+    def _leave(self, *exception: Any, block: _BlockState) -> None:
         client, left, command = self._leaving(block)
         call = BlockingCall(command, readonly=False, flags=MethodFlag.GIVES_BACK)
         client.end_block(left, call, client.boot.config.quorum_timeout_s)
         self._left(client, call, *exception)
 
-    def _leave_async(self, *exception: Any, block: _Block) -> Coroutine[Any, Any, None]:
+    def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
         """Release the object. The call is made at once, before the result is awaited."""
         client, left, command = self._leaving(block)
         call = AwaitedCall(command, readonly=False, flags=MethodFlag.GIVES_BACK)
@@ -136,7 +136,7 @@ class ContextManager:
         __exit__ = _ExitFunction(_leave)
         __aexit__ = _ExitFunction(_leave_async)
 
-    async def _enter(self, client: Client, take: Command, timeout_s: float | None, block: _Block) -> Any:
+    async def _enter(self, client: Client, take: Command, timeout_s: float | None, block: _BlockState) -> Any:
         try:
             await client.turn(MethodFlag.PARKS)
             result = await client.call_async(take, timeout_s=timeout_s, flags=MethodFlag.PARKS, holding=block)
@@ -146,14 +146,14 @@ class ContextManager:
         self._entered(block)
         return result
 
-    def _entering(self, client: Client, giving_back: Callable[[Any], Command]) -> _Block:
+    def _entering(self, client: Client, giving_back: Callable[[Any], Command]) -> _BlockState:
         """Return the block of the statement that calls ``__enter__``, which calls this.
 
         A ``with`` statement has just looked up the exit function, in the same frame; a call by hand has not.
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
-        block = _Block()
+        block = _BlockState()
         if leave is not None and _last.frame == id(sys._getframe(2)) and all(of is self for of in leave.args):
             block = leave.keywords["block"]
             block.is_watched = True
@@ -161,11 +161,11 @@ class ContextManager:
         block.client, block.giving_back = client, giving_back
         return block
 
-    def _entered(self, block: _Block) -> None:
+    def _entered(self, block: _BlockState) -> None:
         if not block.is_watched:
             self._blocks.setdefault(current_owner(), []).append(block)
 
-    def _leaving(self, block: _Block) -> tuple[Client, Holding, Command]:
+    def _leaving(self, block: _BlockState) -> tuple[Client, Holding, Command]:
         """Return how to release a block, or the last one that the caller has entered by hand.
 
         The latter if ``block`` was never entered, or was left: then its exit function is called by hand too.
@@ -279,10 +279,10 @@ class Waits(Protocol):
     """The ``wait`` method of a condition."""
 
     def __call__(self, *, timeout: float | None) -> Any:
-        """Block."""
+        """Wait for a notification, and block the thread meanwhile."""
 
     def aio(self, *, timeout: float | None) -> Coroutine[Any, Any, Any]:
-        """Await."""
+        """Wait for a notification, for asyncio."""
 
 
 class _Deadline:
@@ -347,7 +347,7 @@ async def _value(predicate: Callable[[], Any]) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-class Held(ContextManager):
+class Acquisition(ContextManager):
     """The result of ``lock.holding(...)`` and the like, for ``with``. It can be entered again and again."""
 
     def __init__(self, shown: str, taking: Callable[[], Taking]) -> None:
@@ -374,10 +374,12 @@ class ForWith:
         self._give_back = give_back
         self._how = how
 
-    def __call__(self, timeout: float | None = None, **kwargs: Any) -> Held:
+    def __call__(self, timeout: float | None = None, **kwargs: Any) -> Acquisition:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
         taking_by, how = self._handle.concoord_taking_by, {**self._how, "kwargs": kwargs, "timeout": timeout}
-        return Held(f"<{self._name} of {self._handle!r}>", partial(taking_by, self._take, self._give_back, **how))
+        return Acquisition(
+            f"<{self._name} of {self._handle!r}>", partial(taking_by, self._take, self._give_back, **how)
+        )
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse, as ``aio`` does: the block runs in this process."""

@@ -48,7 +48,7 @@ _SHOW_S = 5.0
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
-class Connection:
+class ProxySession:
     """This process's session in one ensemble."""
 
     def __init__(self, ticket: Ticket) -> None:
@@ -116,7 +116,7 @@ class Connection:
         return not is_another
 
 
-_connections: dict[tuple[str, str], Connection] = {}
+_connections: dict[tuple[str, str], ProxySession] = {}
 #: In a forked child: its parent's clients, referenced so that they are not finalized here.
 _of_parents: list[Client] = []
 _lock = threading.Lock()
@@ -126,7 +126,7 @@ def _key(ticket: Ticket) -> tuple[str, str]:
     return ticket.boot.ensemble, ticket.boot.run_id
 
 
-def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> Connection:
+def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
     """Return this process's connection to the ensemble at an address, opened if need be.
 
     ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
@@ -141,7 +141,7 @@ def _until_s(timeout_s: float | None) -> float:
     return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
 
 
-def _connect(where: str, token: Token | None, until_s: float) -> tuple[Connection, Ticket]:
+def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
         importlib.import_module("concoord_ray.cluster.ray_private")
@@ -151,7 +151,7 @@ def _connect(where: str, token: Token | None, until_s: float) -> tuple[Connectio
                 del _connections[key]
         connection = _connections.get(_key(ticket))
         if connection is None:
-            connection = _connections[_key(ticket)] = Connection(ticket)
+            connection = _connections[_key(ticket)] = ProxySession(ticket)
     connection.found_at(where, token, ticket)
     connection.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
     return connection, ticket
@@ -174,10 +174,10 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forked)
 
 
-class _Target(NamedTuple):
+class _ProxiedObject(NamedTuple):
     """The object behind a proxy."""
 
-    connection: Connection
+    connection: ProxySession
     info: ObjectInfo
     flags: Mapping[str, MethodFlag]
 
@@ -252,14 +252,14 @@ class Proxy(ObjectManager, Reference):
     def _concoord_submit(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
         """Call a method without waiting; see ``Client.submit``."""
 
-        def submit(target: _Target, client: Client) -> Future[Any]:
+        def submit(target: _ProxiedObject, client: Client) -> Future[Any]:
             flags = target.flags.get(method, MethodFlag.PLAIN)
             command = target.command(client, method, args, kwargs)
             return client.submit(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags)
 
         return self._concoord_ask(submit)
 
-    def _concoord_ask(self, ask: Callable[[_Target, Client], T]) -> T:
+    def _concoord_ask(self, ask: Callable[[_ProxiedObject, Client], T]) -> T:
         """Run ``ask`` on the object; if its ensemble is gone, on that of the ensemble now at the same address."""
         while True:
             target = self._concoord_target
@@ -271,7 +271,7 @@ class Proxy(ObjectManager, Reference):
                     raise
             self._concoord_target = self._concoord_find()
 
-    def _concoord_find(self) -> _Target:
+    def _concoord_find(self) -> _ProxiedObject:
         """Wait until the object exists, and return it."""
         where, token, timeout = self._concoord_place
         until_s = _until_s(timeout)
@@ -284,10 +284,10 @@ class Proxy(ObjectManager, Reference):
                 if time.monotonic() > until_s:
                     raise
                 time.sleep(_LOOK_AGAIN_S)
-        return _Target(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
+        return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:
-        def show(target: _Target, client: Client) -> str:
+        def show(target: _ProxiedObject, client: Client) -> str:
             command = target.command(client, method, (), {})
             return _ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
 
@@ -324,7 +324,7 @@ def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
     return cls(where, token=known.get(where), timeout=timeout)
 
 
-def _call(target: _Target, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flags = target.flags.get(method, MethodFlag.PLAIN)
     command = target.command(client, method, args, kwargs)
     if not flags:

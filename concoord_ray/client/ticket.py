@@ -78,6 +78,16 @@ _PURPOSE = "a ticket"
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=_NONCE_BYTES, max_length=_NONCE_BYTES)]
 
+_encode = msgspec.msgpack.Encoder().encode
+
+#: The name of the list in its ensemble.
+NAME = "concoord.endpoints"
+_OWNER = "endpoints"
+_LOOK_AGAIN_S = 2.0
+#: Failed attempts before a warning is logged: a change of leader causes one or two.
+_TELL_AFTER = 3
+_CALL_TIMEOUT_S = 5.0
+
 
 class Ticket(msgspec.Struct, frozen=True):
     """All that a client needs, including the ensemble's secret."""
@@ -118,7 +128,6 @@ class _NotReady(ConcoordError):
     """The endpoint has no ticket yet."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode_ask = msgspec.msgpack.Decoder(_Ask).decode
 _decode_sealed = msgspec.msgpack.Decoder(_Sealed).decode
 _decode_answer = msgspec.msgpack.Decoder(_Answer).decode
@@ -453,13 +462,7 @@ def _is_numeric(host: str) -> bool:
     return True
 
 
-#: The name of the list in its ensemble.
-NAME = "concoord.endpoints"
-_OWNER = "endpoints"
-_LOOK_AGAIN_S = 2.0
-#: Failed attempts before a warning is logged: a change of leader causes one or two.
-_TELL_AFTER = 3
-_CALL_TIMEOUT_S = 5.0
+# The replicated list of endpoints.
 
 
 class Served(NamedTuple):

@@ -40,11 +40,17 @@ from concoord_ray.rsm.command import Resize
 from concoord_ray.rsm.snapshot import header as snapshot_header
 
 logger = logging.getLogger(__name__)
+
 _LOOK_AGAIN_S = 0.1
 #: Interval of checks, while waiting for placement, that the ensemble is still to be started.
 _LOOK_S = 1.0
 #: Timeout of a shutdown for the gateways, which first tell all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
+
+#: After these errors the command certainly is not in the log.
+_NOT_PROPOSED = (ConfigurationError, Overloaded, QuorumLost, SessionExpired)
+
+_remote: Any = ray.remote
 
 
 def start_members(plan: Plan, size: Size, nodes: Mapping[int, str], until_s: float) -> list[tuple[Role, int]]:
@@ -156,7 +162,7 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     at any time: only this run of the ensemble is touched.
     """
     records.mark_ending(plan)
-    gateways = _take_leave(plan)
+    gateways = _announce_shutdown(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
     for actor_name in actors.actor_names(plan):
         if actor_name not in names:
@@ -185,7 +191,7 @@ def _sweep(name: str) -> None:
         ray.util.remove_placement_group(group)
 
 
-def _take_leave(plan: Plan) -> list[Any]:
+def _announce_shutdown(plan: Plan) -> list[Any]:
     """Have the gateways tell waiting callers that the ensemble is gone; return those gateways that did it in time.
 
     Gateways of lost nodes are not waited for.
@@ -254,10 +260,6 @@ def _first_reports(plan: Plan, members: list[tuple[Role, int]], until_s: float) 
         time.sleep(_LOOK_AGAIN_S)
 
 
-#: After these errors the command certainly is not in the log.
-_NOT_TOLD = (ConfigurationError, Overloaded, QuorumLost, SessionExpired)
-
-
 def resize(
     plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
@@ -272,12 +274,12 @@ def resize(
     if attachment.plan.ensemble != plan.ensemble:
         raise _shut_down(plan)
     plan = attachment.plan  # A later run may hold the name: start members of that one.
-    with _alone(plan, until_s):
+    with _resize_lock(plan, until_s):
         if not records.is_held_by(plan):
             raise _shut_down(plan)
         try:
-            slot, new = _told(plan, attachment.client, acceptors, replicas, node, until_s)
-            both = _recorded(plan, new)
+            slot, new = _propose_resize(plan, attachment.client, acceptors, replicas, node, until_s)
+            both = _extend_size_record(plan, new)
             start_members(plan, new, {}, until_s)
             _await_size(plan, new, slot, until_s)
             _stop_surplus(plan, both, new)
@@ -296,7 +298,7 @@ def _shut_down(plan: Plan) -> ConfigurationError:
 
 
 @contextlib.contextmanager
-def _alone(plan: Plan, until_s: float) -> Iterator[None]:
+def _resize_lock(plan: Plan, until_s: float) -> Iterator[None]:
     """Hold the lock that allows one resize of the ensemble at a time."""
     claim = _claimed(plan, until_s)
     try:
@@ -310,7 +312,7 @@ def _claimed(plan: Plan, until_s: float) -> Any:
     options = {"name": plan.actor_name(Role.CLIENT, "resizing"), "namespace": records.NAMESPACE, "max_restarts": -1}
     while True:
         try:
-            return _claim.options(**options, num_cpus=0, scheduling_strategy=here).remote()
+            return _lock_actor.options(**options, num_cpus=0, scheduling_strategy=here).remote()
         except ValueError as error:  # Another process holds the lock.
             if time.monotonic() > until_s:
                 raise CallTimeout(
@@ -320,28 +322,28 @@ def _claimed(plan: Plan, until_s: float) -> Any:
         time.sleep(_LOOK_AGAIN_S)
 
 
-def _told(
+def _propose_resize(
     plan: Plan, client: Client, acceptors: int | None, replicas: int | None, node: str, until_s: float
 ) -> tuple[int, Size]:
     """Start the new members, then put the resize into the log; return its slot, and the size that the log has then."""
     there = records.find_size(plan)
     wanted = Size(acceptors or 1, replicas or 1)
-    both = _recorded(plan, wanted)
+    both = _extend_size_record(plan, wanted)
     added = range(actors.bundles_of(plan, there), actors.bundles_of(plan, wanted))
     try:
         start_members(plan, wanted, dict.fromkeys(added, node) if node else {}, until_s)
     except BaseException:
-        _take_back(plan, both, there)
+        _roll_back(plan, both, there)
         raise
     try:
         slot, *size = client.call(Resize(acceptors, replicas), timeout_s=max(0.1, until_s - time.monotonic()))
-    except _NOT_TOLD:
-        _take_back(plan, both, there)
+    except _NOT_PROPOSED:
+        _roll_back(plan, both, there)
         raise
     return slot, Size(*size)
 
 
-def _recorded(plan: Plan, size: Size) -> Size:
+def _extend_size_record(plan: Plan, size: Size) -> Size:
     """Make the size record cover the members of ``size`` too; return what it says then."""
     there = records.find_size(plan)
     both = Size(*map(max, there, size))
@@ -350,7 +352,7 @@ def _recorded(plan: Plan, size: Size) -> Size:
     return both
 
 
-def _take_back(plan: Plan, both: Size, there: Size) -> None:
+def _roll_back(plan: Plan, both: Size, there: Size) -> None:
     """Roll back a failed resize. Only log errors of this: the caller raises the reason of the failure."""
     started = set(actors.members_of(plan, both)) - set(actors.members_of(plan, there))
     try:
@@ -389,12 +391,11 @@ def _stop_surplus(plan: Plan, both: Size, new: Size) -> None:
     retire(plan, {member: reports[member].node_id for member in surplus if member in reports})
 
 
-class _Claim:
+class _LockActor:
     """An actor that only holds a name, as a lock."""
 
 
-_remote: Any = ray.remote
-_claim = _remote(_Claim)
+_lock_actor = _remote(_LockActor)
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,11 @@ _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
 _serials = itertools.count(1)
 
+#: Held while Ray disconnects this process: using the core meanwhile would end the process.
+_disconnecting = threading.RLock()
+#: Timeout of the trial ref, and its value.
+_TRIAL_S = 5.0
+
 
 def _find(module: str, path: str) -> Any:
     """Return what a module of Ray has under a dotted name; None if either does not exist."""
@@ -289,12 +294,6 @@ class OwnRefs:
         with _disconnecting:
             if self._worker.connected and self._worker.worker_id == self._id:
                 self._register(ref.binary(), ray.ObjectRef.nil(), self._address, data)
-
-
-#: Held while Ray disconnects this process: using the core meanwhile would end the process.
-_disconnecting = threading.RLock()
-#: Timeout of the trial ref, and its value.
-_TRIAL_S = 5.0
 
 
 def own_refs() -> OwnRefs | None:

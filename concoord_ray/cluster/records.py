@@ -123,7 +123,7 @@ class Run(msgspec.Struct, frozen=True):
     nodes: dict[int, str] = {}
 
 
-class Holder(NamedTuple):
+class NameRecord(NamedTuple):
     """The run that holds a name, as read at one moment."""
 
     name: str
@@ -147,18 +147,18 @@ class Holder(NamedTuple):
         return self.phase is Phase.ENDING
 
 
-def find_holder(name: str) -> Holder:
+def find_holder(name: str) -> NameRecord:
     """Return which run holds the name now."""
     while True:
         number = max(_numbers(name), default=0)
         if number == 0:
-            return Holder(name, 0)
+            return NameRecord(name, 0)
         found = records().get(_key(name, number))
         if found is not None:  # Otherwise a later value has replaced it.
-            return Holder(name, number, msgspec.msgpack.decode(found, type=Run | None))
+            return NameRecord(name, number, msgspec.msgpack.decode(found, type=Run | None))
 
 
-def _change(held: Holder, run: Run | None) -> bool:
+def _change(held: NameRecord, run: Run | None) -> bool:
     """Put the next value of a name's record; return False if ``held`` is out of date."""
     number = held.number + 1
     encoded = msgspec.msgpack.encode(run)
@@ -186,7 +186,7 @@ def find_run(plan: Plan) -> Run | None:
     return run if run is not None and run.plan.run_id == plan.run_id else None
 
 
-def propose(run: Run, held: Holder) -> bool:
+def propose(run: Run, held: NameRecord) -> bool:
     """Begin a run; return False if another run holds the name, or ``held`` is out of date.
 
     True also if this run holds the name although the put seemed to fail: others may have advanced it since.

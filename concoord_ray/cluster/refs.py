@@ -50,6 +50,19 @@ _LOOK_AT_ONCE = 1000
 _ENDS_AT_ONCE = 100
 _WAIT_S = 1.0
 
+#: Errors after which the caller does not know what the call was granted.
+_UNSEEN = (ray.exceptions.TaskCancelledError, FrameTooLarge, OutcomeUnknown, QuorumLost, Overloaded)
+#: Ray's errors that are a call's result, or come from unpickling it here. Some are also ``_UNSEEN``, which decides.
+_SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
+
+#: Time that an ending process waits for others to keep the objects whose handles it has sent them.
+_GIVEN_WITHIN_S = 0.5
+_LOOK_AGAIN_S = 0.002
+
+_numbers = itertools.count(1)
+#: Objects whose tokens other processes may still have.
+_giving: set[Hold] = set()
+
 
 def value_for_ref(method: str, ending: Ending) -> Any:
     """Return a call's result as Ray stores it for the readers of an ObjectRef."""
@@ -59,7 +72,7 @@ def value_for_ref(method: str, ending: Ending) -> Any:
         return ray.exceptions.RayTaskError(method, str(error), error)
 
 
-class _Look(NamedTuple):
+class _Poll(NamedTuple):
     at_s: float
     order: int
     after_s: float
@@ -74,7 +87,7 @@ class RefWatcher:
     """The unfinished ``.remote()`` calls of this process. Thread-safe."""
 
     def __init__(self) -> None:
-        self._looks: list[_Look] = []
+        self._looks: list[_Poll] = []
         self._orders = itertools.count()
         self._lock = threading.Lock()
         self._next_look_s = 0.0
@@ -98,7 +111,7 @@ class RefWatcher:
             client.time_out(entry, timeout_s)
         client.travelling.of(may_park=bool(flags & MethodFlag.PARKS)).enter(len(entry.command))
         if flags & (MethodFlag.PARKS | MethodFlag.GIVES_BACK):
-            call = _Call(client, entry, flags, values, lifelines)
+            call = _WatchedCall(client, entry, flags, values, lifelines)
             on_end(ref, call.ended, call.dropped if flags & MethodFlag.TAKES else None)
             return
         self._watch(ref, client, entry, lifelines)
@@ -110,14 +123,14 @@ class RefWatcher:
     def _watch(self, ref: Any, client: Client, entry: Entry | None, lifelines: Sequence[object]) -> None:
         now_s = time.monotonic()
         with self._lock:
-            look = _Look(now_s + _FIRST_LOOK_S, next(self._orders), _FIRST_LOOK_S, ref, client, entry, lifelines)
+            look = _Poll(now_s + _FIRST_LOOK_S, next(self._orders), _FIRST_LOOK_S, ref, client, entry, lifelines)
             heapq.heappush(self._looks, look)
             due = self._take_due(now_s) if now_s >= self._next_look_s else []
         if due:
             self._look(due, now_s)
 
-    def _take_due(self, now_s: float) -> list[_Look]:
-        due: list[_Look] = []
+    def _take_due(self, now_s: float) -> list[_Poll]:
+        due: list[_Poll] = []
         while self._looks and self._looks[0].at_s <= now_s and len(due) < _LOOK_AT_ONCE:
             look = heapq.heappop(self._looks)
             if not look.client.is_closed:  # Otherwise session and ref are of an older connection to Ray.
@@ -152,7 +165,7 @@ class RefWatcher:
             return
         self._look(oldest, time.monotonic(), min(len(oldest), _ENDS_AT_ONCE), timeout_s)
 
-    def _look(self, due: list[_Look], now_s: float, count: int | None = None, timeout_s: float = 0.0) -> None:
+    def _look(self, due: list[_Poll], now_s: float, count: int | None = None, timeout_s: float = 0.0) -> None:
         refs = [look.ref for look in due]
         count = len(refs) if count is None else count
         try:
@@ -177,7 +190,7 @@ class RefWatcher:
             client.acknowledge(entries)
 
 
-class _Call(NamedTuple):
+class _WatchedCall(NamedTuple):
     """A call whose end Ray reports, on a thread of its own."""
 
     client: Client
@@ -217,12 +230,6 @@ class _Call(NamedTuple):
             ref.future().add_done_callback(partial(take, place))
 
 
-#: Errors after which the caller does not know what the call was granted.
-_UNSEEN = (ray.exceptions.TaskCancelledError, FrameTooLarge, OutcomeUnknown, QuorumLost, Overloaded)
-#: Ray's errors that are a call's result, or come from unpickling it here. Some are also ``_UNSEEN``, which decides.
-_SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
-
-
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether a call has ended without its caller knowing what it was granted."""
     return isinstance(error, _UNSEEN) or (isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN))
@@ -231,9 +238,7 @@ def _is_unseen(error: BaseException | None) -> bool:
 WATCHER = RefWatcher()
 
 
-#: Time that an ending process waits for others to keep the objects whose handles it has sent them.
-_GIVEN_WITHIN_S = 0.5
-_LOOK_AGAIN_S = 0.002
+# Unnamed objects.
 
 
 class Lifeline:
@@ -331,10 +336,7 @@ def _is_heard(call: BlockingCall, timeout_s: float) -> bool:
     return isinstance(call.ending, Reply)
 
 
-_numbers = itertools.count(1)
 _lifelines: WeakSet[Lifeline] = WeakSet()
-#: Objects whose tokens other processes may still have.
-_giving: set[Hold] = set()
 
 
 def _has_given(client: Client, hold: Hold) -> None:
@@ -363,7 +365,7 @@ def _keep_for_child() -> None:
 
 
 def _forget_in_child() -> None:
-    """A forked child must not touch Ray's references."""
+    """Forget all lifelines in a forked child, which must not touch Ray's references."""
     _lifelines.clear()
     _giving.clear()
 

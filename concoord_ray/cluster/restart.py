@@ -63,6 +63,7 @@ from concoord_ray.storage.files import (
 )
 
 logger = logging.getLogger(__name__)
+
 #: How long one node may take to scan its disk.
 _SCAN_TIMEOUT_S = 60.0
 #: How long to wait for processes to release directories that are not needed.
@@ -77,7 +78,7 @@ _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
 NO_SNAPSHOT = -1
 
 
-class Kept(msgspec.Struct, frozen=True):
+class NodeData(msgspec.Struct, frozen=True):
     """The data of one ensemble on one node."""
 
     ensemble: str
@@ -99,7 +100,7 @@ class Kept(msgspec.Struct, frozen=True):
 
 
 #: What each node has, with the node's id.
-Finds = Sequence[tuple[str, Kept]]
+Finds = Sequence[tuple[str, NodeData]]
 
 
 class DiskScan(NamedTuple):
@@ -263,7 +264,7 @@ def put_together(manifest: Manifest, finds: Finds) -> RestartPlan:
     return RestartPlan(Size(max(acceptors) + 1, max(replicas) + 1), nodes, lack)
 
 
-def is_complete(kept: Collection[Kept]) -> bool:
+def is_complete(kept: Collection[NodeData]) -> bool:
     """Return whether all members of the newest view that any acceptor has joined have data here, usable or not."""
     joined = [view for votes in _all_votes(kept) for view in votes.joined]
     if not joined:
@@ -274,15 +275,15 @@ def is_complete(kept: Collection[Kept]) -> bool:
     return {member.index for member in newest.acceptors} <= acceptors and {*newest.replicas} <= replicas
 
 
-def _all_votes(kept: Iterable[Kept]) -> list[Votes]:
+def _all_votes(kept: Iterable[NodeData]) -> list[Votes]:
     return [votes for each in kept for votes in each.acceptors.values() if votes is not None]
 
 
-def _indices(kept: Iterable[Kept]) -> set[int]:
+def _indices(kept: Iterable[NodeData]) -> set[int]:
     return {index for each in kept for index in (*each.acceptors, *each.replicas)}
 
 
-def _views(manifest: Manifest, kept: Collection[Kept]) -> list[View]:
+def _views(manifest: Manifest, kept: Collection[NodeData]) -> list[View]:
     """Return all known views by epoch; the last may only have been proposed."""
     votes = _all_votes(kept)
     views = {view.epoch: view for view in (manifest.view, *(view for each in votes for view in each.joined))}
@@ -293,7 +294,7 @@ def _views(manifest: Manifest, kept: Collection[Kept]) -> list[View]:
     return [views[epoch] for epoch in sorted(views)]
 
 
-def _best_node(index: int, newest: View, there: Mapping[str, Kept]) -> str:
+def _best_node(index: int, newest: View, there: Mapping[str, NodeData]) -> str:
     """Return the node with the best data of an index, judged by itself.
 
     Several nodes may be equally good, because they share a disk. Then indices are spread over them.
@@ -315,18 +316,18 @@ def _epoch_of(index: int, votes: Votes, newest: View) -> int:
     return newest.epoch if Member(Role.ACCEPTOR, index, votes.incarnation) in newest.acceptors else votes.epoch
 
 
-def _begin(there: Mapping[str, Kept], nodes: Mapping[int, str]) -> int:
+def _begin(there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> int:
     """Return the slot of the newest snapshot that is on the planned node of its replica."""
     return max((there[node].replicas.get(index, NO_SNAPSHOT) for index, node in nodes.items()), default=NO_SNAPSHOT)
 
 
-def _needed(views: Sequence[View], there: Mapping[str, Kept], nodes: Mapping[int, str]) -> Sequence[View]:
+def _needed(views: Sequence[View], there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> Sequence[View]:
     """Return the views that the log goes through from the newest snapshot on; none if what was before it is missing."""
     begin = max(_begin(there, nodes), 0)
     return views[max((at for at, view in enumerate(views) if view.first_slot <= begin), default=len(views)) :]
 
 
-def _lack(views: Sequence[View], there: Mapping[str, Kept], nodes: Mapping[int, str]) -> str:
+def _lack(views: Sequence[View], there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
     """Return what is missing if each index is started on its node, empty if nothing is."""
     needed = _needed(views, there, nodes)
     if not needed:
@@ -335,7 +336,7 @@ def _lack(views: Sequence[View], there: Mapping[str, Kept], nodes: Mapping[int, 
     return next(filter(None, (_lack_of(view, there, nodes, max(begin, view.first_slot)) for view in needed)), "")
 
 
-def _lack_of(view: View, there: Mapping[str, Kept], nodes: Mapping[int, str], from_slot: int) -> str:
+def _lack_of(view: View, there: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
     truncated, missing = {}, []
     for member in view.acceptors:
         votes = there[nodes[member.index]].acceptors.get(member.index) if member.index in nodes else None
@@ -365,7 +366,7 @@ def is_displaced(plan: Plan) -> bool:
     return _is_displaced(reports, [kept for _, kept in finds if kept.ensemble == plan.ensemble])
 
 
-def _is_displaced(reports: Collection[MemberReport], kept: Collection[Kept]) -> bool:
+def _is_displaced(reports: Collection[MemberReport], kept: Collection[NodeData]) -> bool:
     # A scan reads only directories that no process has open.
     idle = {
         Member(Role.ACCEPTOR, index, votes.incarnation): votes
@@ -438,7 +439,7 @@ def _ask_nodes(storage: str, name: str, patience_s: float = 0.0) -> DiskScan:
     alive = _alive()
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
     answers, silent = _answers(asked)
-    found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[Kept]) for ref, answer in answers}
+    found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
     finds = [(node, kept) for node in sorted(found) for kept in found[node]]
     able = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
@@ -487,7 +488,7 @@ def _on(node: str, function: Any) -> Any:
     return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
 
 
-def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[Kept]:
+def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData]:
     """Return what this node has of every ensemble called ``name``. Raises ``StorageFailed`` if it may not be read.
 
     It changes nothing and takes no exclusive lock, so it may run while another process starts the same ensemble, or
@@ -500,11 +501,11 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[Kept]:
     until_s = time.monotonic() + patience_s
     with machine_faults(root):
         directories = sorted(path for path in root.iterdir() if path.is_dir()) if root.is_dir() else []
-        found = [_Look(directory, until_s).kept() for directory in directories]
+        found = [_DataReader(directory, until_s).kept() for directory in directories]
     return [kept for kept in found if kept.acceptors or kept.replicas or kept.may_have_begun]
 
 
-class _Look:
+class _DataReader:
     """Reads what one ensemble has on this node."""
 
     def __init__(self, directory: Path, until_s: float) -> None:
@@ -513,8 +514,8 @@ class _Look:
         self._in_use: list[str] = []
         self._faults: dict[str, str] = {}
 
-    def kept(self) -> Kept:
-        """Return everything that there is."""
+    def kept(self) -> NodeData:
+        """Return the ensemble's data on this node."""
         names = {path.name: _MEMBER.fullmatch(path.name) for path in self._directory.iterdir()}
         members = sorted({(found[1], int(found[2])) for found in names.values() if found is not None})
         acceptors: dict[int, Votes | None] = {}
@@ -537,7 +538,7 @@ class _Look:
                 # A replica makes this file once the first view is decided; then its acceptor's directory was deleted.
                 may_have_begun |= not acceptors and any((place / EXECUTING).exists() for place in places)
         may_have_begun |= bool(self._in_use or self._faults)
-        return Kept(self._directory.name, acceptors, replicas, may_have_begun, tuple(self._in_use), self._faults)
+        return NodeData(self._directory.name, acceptors, replicas, may_have_begun, tuple(self._in_use), self._faults)
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
         """Return what the acceptor remembers, None in its place if it cannot be read; empty if nothing was kept."""

@@ -129,5 +129,5 @@ class RegistryRole:
 
 
 def _notable(report: MemberReport) -> tuple[object, ...]:
-    """Return what others act on: not a replica's progress."""
+    """Return the fields of a report whose change is pushed at once: not a replica's progress."""
     return report.member, report.address, report.view, report.is_leader

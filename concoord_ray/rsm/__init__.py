@@ -11,7 +11,7 @@ Sessions:
 - R3. The leader ends a silent session through the log, which has no effect if the session logged anything that the
   leader had not seen. After a pause of its own a leader first restarts all leases: the silence was its own.
 - R4. When a session ends, its calls that wait for the loss of a lock are answered first, then its other waiting calls
-  are withdrawn, and only then is released what it held. Otherwise it could be granted something again.
+  are cancelled, and only then is released what it held. Otherwise it could be granted something again.
 - R5. An owner is a thread of a session, with its asyncio task and Ray task if there are any. What a Ray task holds is
   released when the task ends, because Ray reuses processes: the next task must not enter the locks of the last.
 
@@ -49,7 +49,7 @@ Snapshots:
 
 Waiting calls:
 
-- R17. A waiting call leaves its queue in the same step that answers or withdraws it, so that nothing is granted to a
+- R17. A waiting call leaves its queue in the same step that answers or cancels it, so that nothing is granted to a
   call that is gone. Queues are in log order, so every replica wakes the same call.
 - R18. After each command, waiting ``@when`` calls whose guards hold execute in order of arrival, until no guard holds.
   Guards change nothing. One that raises answers its caller with the error.

@@ -50,6 +50,34 @@ from concoord_ray.rsm.wait_queue import ReadOnlyEffects
 LruCache: type = type(functools.lru_cache(len))
 _dispatcher: Any = functools.singledispatch(len)
 
+_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
+#: Folders of installed packages, in every Python installation and every home directory.
+_SITES = frozenset({"site-packages", "dist-packages"})
+_OURS = __name__.split(".", maxsplit=1)[0]
+_by_value: dict[str, bool] = {"__main__": True, _OURS: False, "builtins": False}
+#: Limit on each attribute of a class, or global of a function, that is digested, in nodes of a digest.
+_BUDGET = 20_000
+
+#: The names with double underscores that count though they are no methods.
+_DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
+
+#: Names that digested code uses of each module that is sent by value.
+_used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
+
+_OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
+
+#: Names of classes that no module has, such as Ray's copies, which keep only the last part of theirs.
+_copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+#: Methods that change a list, set, dict or deque.
+_CHANGING = frozenset(
+    {
+        "add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "popitem", "popleft", "remove",
+        "setdefault", "sort", "update",
+    }
+)  # fmt: skip
+_SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
+
 
 class CommandCache:
     """``functools.lru_cache`` with a cache that is cleared when the next command is executed."""
@@ -137,15 +165,6 @@ def _fill_dispatcher(dispatcher: Any, registry: dict[type, Callable[..., Any]]) 
     for cls, function in registry.items():
         dispatcher.register(cls, function)
     functools.update_wrapper(dispatcher, registry[object])
-
-
-_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
-#: Folders of installed packages, in every Python installation and every home directory.
-_SITES = frozenset({"site-packages", "dist-packages"})
-_OURS = __name__.split(".", maxsplit=1)[0]
-_by_value: dict[str, bool] = {"__main__": True, _OURS: False, "builtins": False}
-#: Limit on each attribute of a class, or global of a function, that is digested, in nodes of a digest.
-_BUDGET = 20_000
 
 
 class Version(NamedTuple):
@@ -357,10 +376,6 @@ def _is_sunder(name: str) -> bool:
     return name[:1] == name[-1:] == "_" and name[1:2] != "_" and name != "_missing_"
 
 
-#: The names with double underscores that count though they are no methods.
-_DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
-
-
 def _of_function(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
@@ -399,17 +414,10 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
     return [(name, _used(vars(value)[name], names, (*inside, address(value)))) for name in there]
 
 
-#: Names that digested code uses of each module that is sent by value.
-_used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
-
-
 def used_part(module: ModuleType) -> dict[str, Any]:
     """Return what the digested code uses of a module: the rest may be unpicklable, such as a lock."""
     names = _used_names.get(module, vars(module).keys())
     return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
-
-
-_OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 
 
 def _of_code(code: CodeType) -> list[Any]:
@@ -476,10 +484,6 @@ def name_of(code: Any) -> str:
     return f"{code.__module__}:{name.rpartition('<locals>.')[2]}"
 
 
-#: Names of classes that no module has, such as Ray's copies, which keep only the last part of theirs.
-_copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
-
-
 def _name_copies(module: str) -> None:
     """Find the qualified names of a module's classes through the classes that have them as attributes."""
     todo, seen = [object], {address(object)}
@@ -499,16 +503,6 @@ def _name_copies(module: str) -> None:
             names.append(at.__qualname__)
             at = outer.get(address(at))
         _copies[each] = ".".join(reversed(names))
-
-
-#: Methods that change a list, set, dict or deque.
-_CHANGING = frozenset(
-    {
-        "add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "popitem", "popleft", "remove",
-        "setdefault", "sort", "update",
-    }
-)  # fmt: skip
-_SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
 
 
 def changed_by(code: CodeType) -> Iterator[str]:

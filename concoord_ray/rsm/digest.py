@@ -4,16 +4,16 @@ Every replica sends digests of its replies and state to the leader, which compar
 all replicas contradicts restores a snapshot of the majority; a contradicted leader steps down first. Without a majority
 nobody can tell which state is right: the ensemble stops answering calls, and says why.
 
-A **checkpoint** is a replica's ``DigestReport`` at one slot: digests of the replies since the last checkpoint, by class
+A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by class
 and method; of each object; and of the rest (sessions, fencing tokens, time). Replicas that executed the same log have
-equal checkpoints. Where they differ, ``compare`` says which replicas are wrong, which methods' replies differ, and
+equal reports. Where they differ, ``compare`` says which replicas are wrong, which methods' replies differ, and
 which objects' states do.
 
 A replica is wrong if it differs from a strict majority of **all** replicas, not only of those that have reported: the
 others could still outvote these.
 
-What ``ReplyDigests`` has gathered since the last checkpoint is part of the replicated state: a replica restored from a
-snapshot between two checkpoints has to continue from there.
+What ``ReplyDigests`` has gathered since the last report is part of the replicated state: a replica restored from a
+snapshot between two reports has to continue from there.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ from concoord_ray.paxos.messages import Member, View
 from concoord_ray.rsm.command import PLAIN_TYPES, Outcome, encode_plain
 from concoord_ray.rsm.context import is_out_of_memory
 
+logger = logging.getLogger(__name__)
+
 #: Characters of a text that cost as much as one node.
 NODE_LENGTH = 64
 #: Objects that are nested deeper count by their type.
@@ -53,6 +55,21 @@ _TEXTS = frozenset(map(address, (str, bytes)))
 _MARK = b"\xc1"
 
 Instead = Callable[[Any], "list[Any] | None"]
+
+#: Budget, in nodes, of the digest of a result that is not a plain value, or of an exception's arguments.
+REPLY_NODES = 64
+
+M = TypeVar("M", bound=Hashable)
+_T = TypeVar("_T")
+#: The most names listed in a message.
+_NAMED = 8
+#: Reads the attribute itself, past whatever a user's class puts in its place.
+_ARGS: Any = vars(BaseException)["args"]
+_ADDRESS = re.compile(r"\b0x[0-9a-fA-F]{6,}")
+
+
+#: Number of slots whose reports are kept for late reports.
+_REMEMBERED = 8
 
 
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
@@ -310,16 +327,7 @@ class _Walk:
         return cost
 
 
-#: Budget, in nodes, of the digest of a result that is not a plain value, or of an exception's arguments.
-REPLY_NODES = 64
-
-M = TypeVar("M", bound=Hashable)
-_T = TypeVar("_T")
-#: The most names listed in a message.
-_NAMED = 8
-#: Reads the attribute itself, past whatever a user's class puts in its place.
-_ARGS: Any = vars(BaseException)["args"]
-_ADDRESS = re.compile(r"\b0x[0-9a-fA-F]{6,}")
+# Reports, and their comparison.
 
 
 class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
@@ -341,7 +349,7 @@ class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
 class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
     """One replica's digests at one slot, sent to the leader.
 
-    Every slot below ``slot`` is applied; ``since`` is the slot of the last checkpoint.
+    Every slot below ``slot`` is applied; ``since`` is the slot of the last report.
     """
 
     slot: int
@@ -396,15 +404,15 @@ def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
     return [*objects[start : start + limit], *objects[: max(0, start + limit - len(objects))]]
 
 
-def compare(checkpoints: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...], str] | None:
+def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...], str] | None:
     """Return the replicas that a majority of all contradicts, and a text that says what differs.
 
-    There are no such replicas if no majority agrees. Returns None while all agree, and while missing checkpoints may
-    still make a majority. ``checkpoints`` are those of one slot, by replica; ``total`` counts the ensemble's replicas.
+    There are no such replicas if no majority agrees. Returns None while all agree, and while missing reports may
+    still make a majority. ``reports`` are those of one slot, by replica; ``total`` counts the ensemble's replicas.
     """
     camps: dict[DigestReport, list[M]] = {}
-    for member, checkpoint in checkpoints.items():
-        camps.setdefault(checkpoint, []).append(member)
+    for member, report in reports.items():
+        camps.setdefault(report, []).append(member)
     if len(camps) < 2:
         return None
     largest = max(camps, key=lambda each: len(camps[each]))
@@ -413,22 +421,22 @@ def compare(checkpoints: Mapping[M, DigestReport], total: int) -> tuple[tuple[M,
     if 2 * size > total:
         minority = tuple(member for camp in camps if camp != largest for member in camps[camp])
         return minority, f"{_listed(minority)} differs from a majority of the replicas {where}"
-    if 2 * (size + total - len(checkpoints)) > total:
+    if 2 * (size + total - len(reports)) > total:
         return None
-    return (), f"The replicas {_listed(checkpoints)} disagree, and no majority of the {total} agrees, {where}"
+    return (), f"The replicas {_listed(reports)} disagree, and no majority of the {total} agrees, {where}"
 
 
-def _difference(largest: DigestReport, checkpoints: Collection[DigestReport]) -> str:
-    """Say what is not equal in all checkpoints, and which methods may have caused it. ``largest`` is the commonest."""
-    methods = sorted({_method(each) for each in _not_in_all(each.replies for each in checkpoints)})
-    objects = sorted({(each.object_id, each.class_name) for each in _not_in_all(each.objects for each in checkpoints)})
+def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str:
+    """Say what is not equal in all reports, and which methods may have caused it. ``largest`` is the commonest."""
+    methods = sorted({_method(each) for each in _not_in_all(each.replies for each in reports)})
+    objects = sorted({(each.object_id, each.class_name) for each in _not_in_all(each.objects for each in reports)})
     since = f"in slots {largest.since} to {largest.slot - 1}"
     parts = []
     if methods:
         parts.append(f"replies of {_listed(methods)} {since}")
     if objects:
         parts.append("the state of " + _listed(f"object {number} ({name})" for number, name in objects))
-    if len({each.rest for each in checkpoints}) > 1:
+    if len({each.rest for each in reports}) > 1:
         parts.append("sessions, tokens or time")
     told = f"{'; '.join(parts)}. "
     if objects and not methods:
@@ -457,12 +465,6 @@ def _listed(names: Iterable[Any]) -> str:
     return ", ".join(texts[:_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
-logger = logging.getLogger(__name__)
-
-#: Number of slots whose checkpoints are kept for late reports.
-_REMEMBERED = 8
-
-
 class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field="type"):
     """Leader to replica: your state at ``slot`` is not the majority's. Restore a snapshot of one of ``sources``."""
 
@@ -477,16 +479,16 @@ class Halt(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type
 
 
 class Comparison:
-    """The checkpoints of all replicas, on the leader."""
+    """The reports of all replicas, on the leader."""
 
     def __init__(self) -> None:
         self._by_slot: dict[int, dict[Member, DigestReport]] = {}
         self._told: set[tuple[int, Member]] = set()
 
-    def add(self, replica: Member, checkpoint: DigestReport, view: View) -> list[tuple[Member, Reinstall | Halt]]:
-        """Add a replica's checkpoint; return the orders to send and their receivers, each once."""
-        known = self._by_slot.setdefault(checkpoint.slot, {})
-        known[replica] = checkpoint
+    def add(self, replica: Member, report: DigestReport, view: View) -> list[tuple[Member, Reinstall | Halt]]:
+        """Add a replica's report; return the orders to send and their receivers, each once."""
+        known = self._by_slot.setdefault(report.slot, {})
+        known[replica] = report
         for slot in sorted(self._by_slot)[:-_REMEMBERED]:
             del self._by_slot[slot]
             self._told = {(of, member) for of, member in self._told if of != slot}
@@ -498,9 +500,9 @@ class Comparison:
         orders: list[tuple[Member, Reinstall | Halt]] = []
         sources = tuple(member for member in latest.values() if member not in minority)
         for member in minority or latest.values():
-            if (checkpoint.slot, member) not in self._told:
-                self._told.add((checkpoint.slot, member))
-                order = Reinstall(checkpoint.slot, sources) if minority else Halt(text)
+            if (report.slot, member) not in self._told:
+                self._told.add((report.slot, member))
+                order = Reinstall(report.slot, sources) if minority else Halt(text)
                 orders.append((member, order))
         if orders:
             logger.critical("replicas have diverged: %s", text)

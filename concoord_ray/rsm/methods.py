@@ -32,6 +32,9 @@ OPERATORS = frozenset(
     )
 )
 
+#: Longest docstring that is kept: it travels with every handle.
+_DOC_CHARACTERS = 2_000
+
 
 class OnClass:
     """An attribute that ``@replicated`` adds to a class in client processes. Replicas get the class without it.
@@ -111,7 +114,7 @@ def readonly(method: _F) -> _F:
 def blocking(method: _F) -> _F:
     """Mark a method that may wait although it does not take ``_concoord_command``.
 
-    The mark lets the caller's process notice ``ray.cancel`` of such a call, and withdraw it from the queue.
+    The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove it from the queue.
     """
     setattr(method, _BLOCKING, True)
     return method
@@ -120,7 +123,7 @@ def blocking(method: _F) -> _F:
 def takes(method: _F) -> _F:
     """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
 
-    Nobody else can have that meanwhile, so dropping the ``ObjectRef`` of an unfinished call withdraws it, as
+    Nobody else can have that meanwhile, so dropping the ``ObjectRef`` of an unfinished call cancels it, as
     ``ray.cancel`` does. Calls of other methods go on, as Ray's own do.
     """
     setattr(method, _TAKES, True)
@@ -131,7 +134,7 @@ def gives_back(method: _F) -> _F:
     """Mark a method that gives back what its caller took, such as ``release``. It must not wait.
 
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
-    Ctrl-C or lack of a leader withdraws it. It is executed once. Do not call it again after OutcomeUnknown.
+    Ctrl-C or lack of a leader cancels it. It is executed once. Do not call it again after OutcomeUnknown.
     """
     setattr(method, _GIVES_BACK, True)
     return method
@@ -350,10 +353,6 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     if has_receiver and given and given[0].kind is not inspect.Parameter.VAR_POSITIONAL:
         del given[0]
     return signature.replace(parameters=[each for each in given if each.name != COMMAND])
-
-
-#: Longest docstring that is kept: it travels with every handle.
-_DOC_CHARACTERS = 2_000
 
 
 def _written(part: Any, write: Callable[[Any], str] = inspect.formatannotation) -> str:

@@ -72,7 +72,7 @@ _OURS = __name__.partition(".")[0] + "."
 #: The memory address in a default ``repr``.
 ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 #: Characters of a path that are shown at either end.
-_SHOWN = 100
+_SHOWN_CHARACTERS = 100
 
 _RESTORING = (
     "__getattr__",
@@ -89,12 +89,14 @@ _FILLING = ("__setitem__", "append", "extend")
 #: Called for objects that are made by calling their class.
 _CALLED = ("__init__", "__call__", "__prepare__")
 _IN_PYTHON = (FunctionType, classmethod, staticmethod)
-_KNOWN = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
+_KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
 
 Reducer = Callable[[Any], Any]
 
 _BUFFERS = (bytearray, bytes, array.array)
 _address = id  # Tells objects apart during one pickle or search.
+
+_STRIDED_READONLY = 0x18
 
 
 class SnapshotFailed(ConcoordError):
@@ -477,8 +479,8 @@ def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
     return None
 
 
-class _Scale(ChunkedBytes):
-    """Chunked bytes that raise _TooHeavy beyond a limit."""
+class _LimitedBytes(ChunkedBytes):
+    """Chunked bytes that raise _TooLarge beyond a limit."""
 
     __slots__ = ("_limit",)
 
@@ -488,21 +490,21 @@ class _Scale(ChunkedBytes):
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
         if len(self) + len(data) > self._limit:
-            raise _TooHeavy
+            raise _TooLarge
         return super().write(data)
 
 
-class _TooHeavy(Exception):
+class _TooLarge(Exception):
     pass
 
 
 @without_collections()
 def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     """Return the bytes that an object, without ``others``, takes in a snapshot; None if more than ``limit``."""
-    scale = _Scale(limit)
+    scale = _LimitedBytes(limit)
     try:
         _Excerpt(scale, instance, others, has_ours=True).dump(instance)
-    except _TooHeavy:
+    except _TooLarge:
         return None
     return len(scale)
 
@@ -556,7 +558,11 @@ def _path(instance: Any, culprit: Any) -> str:
     while todo:
         path, holder = todo.popleft()
         if holder is culprit:
-            return path if len(path) <= 2 * _SHOWN else f"{path[:_SHOWN]} ... {path[-_SHOWN:]}"
+            return (
+                path
+                if len(path) <= 2 * _SHOWN_CHARACTERS
+                else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
+            )
         for name, part in _parts(holder):
             if _address(part) not in seen:
                 seen.add(_address(part))
@@ -629,7 +635,7 @@ def _is_users(base: type, name: str) -> bool:
 
 def _is_known(module: object) -> bool:
     """Return whether a module belongs to Python, to this package, or to a package that we pickle with."""
-    return not isinstance(module, str) or (module.partition(".")[0] in _KNOWN and module != "__main__")
+    return not isinstance(module, str) or (module.partition(".")[0] in _KNOWN_PACKAGES and module != "__main__")
 
 
 # Objects that share memory or variables.
@@ -734,9 +740,6 @@ class _Buffer(ctypes.Structure):
         ("suboffsets", ctypes.c_void_p),
         ("internal", ctypes.c_void_p),
     )
-
-
-_STRIDED_READONLY = 0x18
 
 
 def _place_of(buffer: Any) -> int:

@@ -33,6 +33,19 @@ _CHUNK_BYTES = 1 << 20
 #: Time before a snapshot that nobody fetches is dropped from memory.
 KEEP_S = 10.0
 
+_LOG_SLOTS = 16384
+_PARTS_OF_FULL_LOG = 4
+
+#: The least pause after a trial.
+_TRIAL_INTERVAL_S = 1.0
+#: The least pause after a snapshot that failed because an object's state could not be pickled.
+SNAPSHOT_RETRY_S = 5.0
+#: The largest snapshot that a trial keeps, and the pause after a trial for each multiple of that size.
+_SMALL_BYTES = 1 << 20
+_PAUSE_S = 2.0
+
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt]
+
 
 class Snapshot(NamedTuple):
     """The state with the effects of all slots below ``slot``, as bytes (``rsm.snapshot``)."""
@@ -185,18 +198,6 @@ class SnapshotSink:
         self._received = ChunkedBytes()
 
 
-_LOG_SLOTS = 16384
-_PARTS_OF_FULL_LOG = 4
-
-#: The least pause after a trial.
-_TRIAL_INTERVAL_S = 1.0
-#: The least pause after a snapshot that failed because an object's state could not be pickled.
-SNAPSHOT_RETRY_S = 5.0
-#: The largest snapshot that a trial keeps, and the pause after a trial for each multiple of that size.
-_SMALL_BYTES = 1 << 20
-_PAUSE_S = 2.0
-
-
 class SnapshotSchedule:
     """Decides when a replica with storage writes a snapshot to its disk; the replica's role takes and writes it.
 
@@ -315,11 +316,8 @@ class Trials:
         self._not_before_s = now_s + max(SNAPSHOT_RETRY_S, self._pause_s)
 
 
-StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt]
-
-
 class StateKeeping:
-    """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparison at checkpoints.
+    """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparing digests.
 
     A replica that has fallen behind every log, or that a majority has found to be wrong, restores another's snapshot.
     In the first case its log continues from there; in the second it still has the log, and executes it again from
@@ -386,13 +384,13 @@ class StateKeeping:
         self._trial_is_due = False
         self._replica.truncation.keep_from = self.trials.keep_from
 
-    def reached(self, checkpoint: DigestReport, now_s: float) -> None:
-        """Send the executor's checkpoint to the leader, which compares it."""
+    def reached(self, report: DigestReport, now_s: float) -> None:
+        """Send the executor's digests to the leader, which compares it."""
         replica = self._replica
         if replica.is_leader:
-            self._compare(replica.me, checkpoint, now_s)
+            self._compare(replica.me, report, now_s)
         elif replica.election.leader is not None:
-            self._send_all([(replica.election.leader, checkpoint)])
+            self._send_all([(replica.election.leader, report)])
 
     def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
         """Handle a message of another replica."""
@@ -444,9 +442,9 @@ class StateKeeping:
         """Return the slot that a useful snapshot must be beyond; any will do if this replica's state is wrong."""
         return -1 if self._right else self._replica.learner.next_slot
 
-    def _compare(self, replica: Member, checkpoint: DigestReport, now_s: float) -> None:
+    def _compare(self, replica: Member, report: DigestReport, now_s: float) -> None:
         if self._replica.is_leader:
-            for to, order in self._comparison.add(replica, checkpoint, self._replica.view):
+            for to, order in self._comparison.add(replica, report, self._replica.view):
                 if to == self._replica.me:
                     self._obey(order, now_s)
                 else:

@@ -193,7 +193,7 @@ class Opened(Protocol):
 T = TypeVar("T", bound=Opened)
 
 
-class Place(NamedTuple):
+class DataDirectory(NamedTuple):
     """A directory of a member; the first has number 1."""
 
     number: int
@@ -205,13 +205,13 @@ def directory_of(storage: str, name: str, ensemble: str) -> Path:
     return Path(storage, name, ensemble)
 
 
-def places_of(directory: Path) -> list[Place]:
+def places_of(directory: Path) -> list[DataDirectory]:
     """Return all directories of a member, of which the first is ``directory``, which may not exist yet."""
     prefix = f"{directory.name}."
     beside = directory.parent.glob(f"{prefix}*") if directory.parent.is_dir() else ()
     numbers = [(path.name.removeprefix(prefix), path) for path in beside]
-    more = [Place(int(number), path) for number, path in numbers if number.isdigit()]
-    return [Place(1, directory), *sorted(more)]
+    more = [DataDirectory(int(number), path) for number, path in numbers if number.isdigit()]
+    return [DataDirectory(1, directory), *sorted(more)]
 
 
 def taken(directory: Path, mine: Path) -> list[Path]:
@@ -234,7 +234,7 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
     return found
 
 
-def _open_free(places: list[Place], opener: Callable[[Path], T]) -> T | None:
+def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
     """Open the free directory whose data have come furthest, None if there is none."""
     best: T | None = None
     with ExitStack() as opened:

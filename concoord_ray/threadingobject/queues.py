@@ -25,6 +25,9 @@ from concoord_ray.rsm.wait_queue import Held, Primitive, Waiter, WaitQueue
 from concoord_ray.threadingobject.arguments import at_least_one, wait_timeout_s, whole_number
 from concoord_ray.threadingobject.semaphores import Hold, Holdings
 
+_number = attrgetter("number")
+_value = attrgetter("value")
+
 
 class _Item:
     """One item, from its ``put`` until it cannot come back any more."""
@@ -51,10 +54,6 @@ class _Got(NamedTuple):
     items: tuple[_Item, ...]
     #: One for each item, if the queue redelivers.
     holds: tuple[Hold, ...]
-
-
-_number = attrgetter("number")
-_value = attrgetter("value")
 
 
 class DQueue(Primitive):

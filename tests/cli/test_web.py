@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.cli.web import Server, State
+from concoord_ray.cli.web import PageData, Server
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import ConfigurationError, QuorumLost
 
@@ -41,7 +41,7 @@ def ensemble() -> Ensemble:
 
 @pytest.fixture
 def server(ensemble: Ensemble) -> Iterator[Server]:
-    with Server("127.0.0.1", 0, State("default", lambda: STATUS, ensemble.uses)) as server:
+    with Server("127.0.0.1", 0, PageData("default", lambda: STATUS, ensemble.uses)) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield server

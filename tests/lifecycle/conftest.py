@@ -136,7 +136,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(records, "records", lambda: it.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(members, "start_members", it.start_members)
-    monkeypatch.setattr(members, "_take_leave", it.take_leave)
+    monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
     monkeypatch.setattr(actors, "describe", it.describe)
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
     monkeypatch.setattr(actors, "seed", it.seed)

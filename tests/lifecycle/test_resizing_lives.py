@@ -35,7 +35,7 @@ def end(plan: Plan) -> None:
 def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan], list[Resize]]:
     """Attach this process to a run. The returned list gets the ``Resize`` commands."""
     monkeypatch.setattr(members, "start_members", cluster.start_members)
-    monkeypatch.setattr(members, "_alone", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(members, "_resize_lock", lambda *_: contextlib.nullcontext())
 
     def attach(plan: Plan) -> list[Resize]:
         told: list[Resize] = []

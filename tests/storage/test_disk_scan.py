@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.cluster import restart
-from concoord_ray.cluster.restart import NO_SNAPSHOT, Kept, scan_disk
+from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.durable import FILE_NAME, DataIdentity, Votes, Watermark, set_aside, sound_rows
-from concoord_ray.storage.files import DirectoryLock, Place, is_locked, places_of
+from concoord_ray.storage.files import DataDirectory, DirectoryLock, is_locked, places_of
 from tests.storage.children import child
 from tests.storage.pieces import HIGH, accepted_slots, flip, opened
 from tests.storage.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, manifest, proposed, view
@@ -22,12 +22,12 @@ def disk(tmp_path: Path) -> Disk:
     return Disk(tmp_path)
 
 
-def scanned(disk: Disk, patience_s: float = 60.0) -> Kept:
+def scanned(disk: Disk, patience_s: float = 60.0) -> NodeData:
     (kept,) = scan_disk(str(disk.root), NAME, patience_s)
     return kept
 
 
-def votes_of(kept: Kept, index: int) -> Votes:
+def votes_of(kept: NodeData, index: int) -> Votes:
     votes = kept.acceptors[index]
     assert votes is not None
     return votes
@@ -115,7 +115,7 @@ def test_a_replica_whose_only_directory_is_set_aside_during_the_scan_has_no_snap
     disk.vote(0, FIRST)
     gone = disk.save(1, 5)
 
-    def set_aside_first(directory: Path) -> list[Place]:
+    def set_aside_first(directory: Path) -> list[DataDirectory]:
         if directory == gone and gone.exists():
             set_aside(gone)
         return places_of(directory)

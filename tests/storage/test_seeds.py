@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.cluster.restart import NO_SNAPSHOT, Kept, judge, scan_disk
+from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, judge, scan_disk
 from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.files import SnapshotFiles
 from tests.storage.pieces import flip
@@ -67,7 +67,7 @@ def deaths(do: Callable[[], None]) -> Iterator[bool]:
             return
 
 
-def finds(disk: Disk, node: str = "node") -> list[tuple[str, Kept]]:
+def finds(disk: Disk, node: str = "node") -> list[tuple[str, NodeData]]:
     return [(node, kept) for kept in scan_disk(str(disk.root), NAME, 60.0)]
 
 
@@ -104,7 +104,7 @@ def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(dis
         old.vote(index, FIRST)
     ((_, kept),) = finds(old)
     found, lack = judge(
-        str(disk.root), NAME, [*finds(disk), ("node", Kept("f" * 32, {}, {}, may_have_begun=False)), ("node", kept)]
+        str(disk.root), NAME, [*finds(disk), ("node", NodeData("f" * 32, {}, {}, may_have_begun=False)), ("node", kept)]
     )
     assert found is not None
     assert lack == ""
