@@ -252,7 +252,7 @@ class Windows:
         return Overloaded(
             f"Too many {kind} of {self._whose} are under way, or too large ones. This one was not sent: await some of "
             f"them first, or start the ensemble with larger bounds (max_calls_per_process, max_bytes_per_process, and "
-            f"the same per gateway)."
+            f"with them a gateway's)."
         )
 
 
@@ -508,7 +508,7 @@ class RayTasks(Protocol):
         """Return whether this task runs. Any thread may call it."""
 
 
-#: Set by ``cluster.ray_tasks`` in processes that run tasks.
+#: Set by ``cluster.ray_private`` in processes that run tasks.
 ray_tasks: RayTasks | None = None
 
 
@@ -533,7 +533,7 @@ def current_owner() -> str:
 
     An owner is to a replicated lock what a thread is to one of ``threading``: a session (added by the ensemble) plus
     this name. It is made of the thread, by a number that is never used again; the asyncio task, if there is one; and
-    the plain Ray task, if there is one (see ``cluster.ray_tasks``).
+    the plain Ray task, if there is one (see ``cluster.ray_private``).
     """
     name = _thread.name
     if not name:
