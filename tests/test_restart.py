@@ -25,7 +25,7 @@ from concoord_ray.cluster.restart import (
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Joined, Member, Role, View
-from concoord_ray.roles.crash_guard import find_crash_guard
+from concoord_ray.roles.apply import find_crash_guard
 from concoord_ray.roles.directory import MemberReport
 from concoord_ray.storage.durable import FILE_NAME
 from tests.storage.pieces import flip, opened

@@ -93,6 +93,8 @@ _FAST_BYTES = 64 << 10
 #: After how many calls without a fast path to open one, and after how long again if it has failed.
 _FAST_AFTER_CALLS = 3
 _FAST_AGAIN_S = 1.0
+#: A burst of calls leaves in parts of this many, so that the leader works on one while the next is made.
+_STEPS_AT_ONCE = 128
 _SLOW = "Somebody leads it, and does not answer: concoord.status() says what the replicas execute. Retry later."
 
 
@@ -778,10 +780,14 @@ class Client:
         self._caller.node.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
-        inbox = self._inbox
+        inbox, taken = self._inbox, 0
         while inbox:
             step, argument = inbox.popleft()
             step(argument)
+            taken += 1
+            if taken % _STEPS_AT_ONCE == 0:
+                self._caller.perform()
+                self._coalescer.flush()
         self._caller.perform()
 
     def _look_around(self) -> None:

@@ -88,6 +88,8 @@ class GatewayCall(msgspec.Struct, frozen=True, array_like=True):
 class GatewayRole(LeaderClient):
     """The gateway of one node."""
 
+    decode_call = staticmethod(msgspec.msgpack.Decoder(GatewayCall).decode)
+
     def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
         super().__init__(boot, place, discovery)
         self._calls: dict[tuple[int, int], list[asyncio.Future[Ending]]] = {}

@@ -16,14 +16,14 @@ import logging
 import os
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, Union
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
 
 import msgspec
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
-from concoord_ray.client.gateway import GatewayCall, GatewayRole
 from concoord_ray.cluster import records
 from concoord_ray.cluster.ray_private import group_near
 from concoord_ray.cluster.records import NAMESPACE, Plan
@@ -34,11 +34,14 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
 from concoord_ray.roles.node import exit_broken
-from concoord_ray.roles.registry import RegistryRole
-from concoord_ray.roles.replica import ReplicaRole
+
+if TYPE_CHECKING:
+    from concoord_ray.client.gateway import GatewayRole
+    from concoord_ray.roles.acceptor import AcceptorRole
+    from concoord_ray.roles.registry import RegistryRole
+    from concoord_ray.roles.replica import ReplicaRole
 
 #: The memory request of a role. Ray refuses empty bundles. Even a small share of a CPU would make the last whole CPU of
 #: a node unavailable to tasks.
@@ -141,14 +144,13 @@ def _present() -> list[tuple[str, str]]:
 Key = tuple[Role, Union[int, str]]
 
 _decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
-decode_gateway_call = msgspec.msgpack.Decoder(GatewayCall).decode
 
-AnyRole = Union[AcceptorRole, ReplicaRole, RegistryRole, GatewayRole]
-_ROLES: dict[Role, type[AcceptorRole] | type[ReplicaRole] | type[RegistryRole] | type[GatewayRole]] = {
-    Role.ACCEPTOR: AcceptorRole,
-    Role.REPLICA: ReplicaRole,
-    Role.REGISTRY: RegistryRole,
-    Role.GATEWAY: GatewayRole,
+#: The class of each role. A process imports only its own: all of them take twice as long as an acceptor's.
+_ROLES = {
+    Role.ACCEPTOR: "concoord_ray.roles.acceptor:AcceptorRole",
+    Role.REPLICA: "concoord_ray.roles.replica:ReplicaRole",
+    Role.REGISTRY: "concoord_ray.roles.registry:RegistryRole",
+    Role.GATEWAY: "concoord_ray.client.gateway:GatewayRole",
 }
 logger = logging.getLogger(__name__)
 
@@ -262,7 +264,7 @@ class RoleActor:
                 os.getpid(),
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
             )
-        self._role: AnyRole | None = None
+        self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._has_started = asyncio.Event()
         self._fault = ""
         if not await self._start(decoded, place):
@@ -270,7 +272,7 @@ class RoleActor:
 
     async def _start(self, boot: Boot, place: HostInfo) -> bool:
         try:
-            role = _ROLES[boot.role](boot, place, RayDiscovery(boot))
+            role = resolve_name(_ROLES[boot.role])(boot, place, RayDiscovery(boot))
             await role.start()
         except Exception as error:
             is_known = str(error) == self._fault
@@ -338,9 +340,7 @@ class ReplicaActor(RoleActor):
 
     async def _replica(self) -> ReplicaRole:
         await self._has_started.wait()
-        if not isinstance(self._role, ReplicaRole):
-            raise TypeError("only a replica has a state")
-        return self._role
+        return cast("ReplicaRole", self._role)
 
 
 class GatewayActor(RoleActor):
@@ -348,22 +348,20 @@ class GatewayActor(RoleActor):
 
     async def call(self, gateway_call: bytes, *values: Any) -> Any:
         """See ``GatewayRole.call``; ``gateway_call`` is an encoded ``GatewayCall``."""
-        await self._has_started.wait()
-        return await self._gateway().call(decode_gateway_call(gateway_call), values)
+        gateway = await self._gateway()
+        return await gateway.call(gateway.decode_call(gateway_call), values)
 
     async def leave(self) -> None:
         """See ``GatewayRole.leave``."""
-        await self._has_started.wait()
-        await self._gateway().leave()
+        await (await self._gateway()).leave()
 
     async def alone(self) -> None:
         """See ``GatewayRole.alone``."""
-        await self._gateway().alone()
+        await (await self._gateway()).alone()
 
-    def _gateway(self) -> GatewayRole:
-        if not isinstance(self._role, GatewayRole):
-            raise TypeError("only a gateway carries calls")
-        return self._role
+    async def _gateway(self) -> GatewayRole:
+        await self._has_started.wait()
+        return cast("GatewayRole", self._role)
 
 
 # Starting, finding and stopping the actors.

@@ -24,11 +24,12 @@ from typing import Any
 
 import ray
 
+from concoord_ray.client import calls
 from concoord_ray.client.calls import SubmittedCall
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, gateway_index, gateway_on
-from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, is_worker, name_callers, own_refs
+from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.cluster.ray_private import worker_id as ray_worker_id
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject
@@ -52,10 +53,11 @@ class Attachment:
     ) -> None:
         """``inherited`` is the parent's directory in a forked child."""
         self.plan = plan
-        self.worker_id = worker_id
+        #: Whether the connection to Ray that it was made on still stands.
+        self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = inherited is not None
-        name_callers()
+        _name_callers()
         discovery = _OwnDiscovery(boot, worker_id) if inherited is None else None
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
@@ -81,6 +83,10 @@ class Attachment:
         self.orders = itertools.count()
         # Started even if ``.remote()`` is never called: the gateway notices when this process dies.
         self._gateway: Any = gateway_on(plan, node_id) if inherited is None else None
+
+    def is_usable(self) -> bool:
+        """Return whether calls can be made over it."""
+        return not self.client.is_closed and self._is_connected()
 
     @functools.cached_property
     def _own_refs(self) -> OwnRefs | None:
@@ -162,15 +168,15 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
     A known attachment to this ``ensemble`` and ``run_id`` is returned without asking GCS. Otherwise the result is for
     whatever holds the name now.
     """
-    worker_id = ray_worker_id()
     known = _attachments.get(name)
-    if known is not None and _is_usable(known, worker_id) and _is_meant(known.plan, ensemble, run_id):
+    if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, run_id):
         return known
+    worker_id = ray_worker_id()
     if not worker_id:
         return None
     with _lock:
         known = _attachments.get(name)
-        is_usable = known is not None and _is_usable(known, worker_id)
+        is_usable = known is not None and known.is_usable()
         if known is not None and is_usable and _is_meant(known.plan, ensemble, run_id):
             return known
         plan, directory, node_id = _inherited.get(name, (None, None, ""))
@@ -193,10 +199,6 @@ def _is_meant(plan: Plan, ensemble: str | None, run_id: str | None) -> bool:
     return ensemble in (None, plan.ensemble) and run_id in (None, plan.run_id)
 
 
-def _is_usable(attachment: Attachment, worker_id: bytes) -> bool:
-    return attachment.worker_id == worker_id and not attachment.client.is_closed
-
-
 def _is_current(plan: Plan, worker_id: bytes) -> bool:
     """Return whether this run of the ensemble still holds its name. True also when GCS cannot be asked."""
     if ray_worker_id() != worker_id or not threading.main_thread().is_alive():
@@ -216,6 +218,9 @@ def _node_id() -> str:
 
 def attachment_to(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment:
     """Return the attachment to an ensemble. Raises ConfigurationError if there is none."""
+    found = _attachments.get(name)
+    if found is not None and found.plan.ensemble == ensemble and run_id is None and found.is_usable():
+        return found  # The case of every call.
     found = find_attachment(name, ensemble, run_id)
     if found is None:
         if not ray.is_initialized():
@@ -272,6 +277,13 @@ def _forget_in_child() -> None:
     _attachments.clear()
 
 
+def _name_callers() -> None:
+    """Name the callers in this process after their Ray tasks, if it runs any: a driver never does."""
+    if is_worker():
+        calls.ray_tasks = TASKS
+
+
+_name_callers()  # The first call of a task must have its name.
 atexit.register(_detach_all)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_in_child)

@@ -20,6 +20,7 @@ import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, GeneratorType
 from typing import Any, Protocol
@@ -28,7 +29,6 @@ from weakref import ref
 import ray
 from ray.util.placement_group import placement_group
 
-from concoord_ray.client import calls
 from concoord_ray.errors import ConfigurationError
 
 logger = logging.getLogger(__name__)
@@ -75,6 +75,18 @@ def worker_id() -> bytes:
         return bytes(worker.worker_id) if worker.connected else b""
     except AttributeError:
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
+
+
+def connection_check() -> Callable[[], bool]:
+    """Return a function that tells whether this process still has its present connection to Ray.
+
+    Without it: each call asks for the ``worker_id``, which takes some microseconds.
+    """
+    worker, known = _find("ray._private.worker", "global_worker"), worker_id()
+    if getattr(worker, "node", None) is None:
+        return lambda: worker_id() == known
+    node = weakref.ref(worker.node)
+    return lambda: worker.node is node() is not None
 
 
 def actor_class() -> str:
@@ -548,15 +560,6 @@ class WorkerTasks:
 TASKS = WorkerTasks()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=TASKS.forked)
-
-
-def name_callers() -> None:
-    """Name the callers in this process after their Ray tasks, if it runs any: a driver never does."""
-    if is_worker():
-        calls.ray_tasks = TASKS
-
-
-name_callers()  # The first call of a task must have its name.
 
 
 def _is_rays_own(frame: FrameType) -> bool:

@@ -48,7 +48,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles.crash_guard import EXECUTING
+from concoord_ray.roles.apply import EXECUTING
 from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.storage.durable import Manifest, Votes, read_votes, set_aside
 from concoord_ray.storage.files import (

@@ -19,11 +19,11 @@ import msgspec
 
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.paxos.acceptor import Acceptor
-from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send
+from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.node import Node, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
-from concoord_ray.storage.durable import DurableStorage, Stored, set_aside
+from concoord_ray.storage.durable import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.storage.files import open_furthest
 
 logger = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class AcceptorRole:
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
         if self._storage is not None and not self._has_manifest:
-            self._storage.submit([self.node.boot.manifest(view)], lambda: None)  # What follows is durable after it.
+            self._storage.submit([manifest_of(self.node.boot, view)], lambda: None)  # Durable before all that follows.
             self._has_manifest = True
         if self._core.view is not None or self._core.join(view):
             self._perform()
@@ -260,6 +260,12 @@ def _summary(record: Record) -> str:
     if isinstance(record, Accepted):
         return f"accepted slot {record.pvalue.slot} in ballot {record.pvalue.ballot}"
     return str(record)
+
+
+def manifest_of(boot: Boot, view: View) -> Manifest:
+    """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
+    config = msgspec.msgpack.encode(boot.config)
+    return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:

@@ -20,7 +20,6 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.storage.durable import Manifest
 from concoord_ray.storage.files import directory_of
 
 
@@ -37,7 +36,7 @@ class Boot(msgspec.Struct, frozen=True):
     generation: int = 0
     #: The id of the ensemble's run, from one start to its end; see ``cluster.records``.
     run_id: str = ""
-    #: See ``Manifest``.
+    #: See ``storage.durable.Manifest``.
     replaced: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
@@ -46,11 +45,6 @@ class Boot(msgspec.Struct, frozen=True):
     def data_directory(self) -> Path:
         """Return the directory for this member's data on its node's disk."""
         return directory_of(self.config.storage, self.name, self.ensemble) / f"{self.role}-{self.index}"
-
-    def manifest(self, view: View) -> Manifest:
-        """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
-        config = msgspec.msgpack.encode(self.config)
-        return Manifest(self.name, self.ensemble, self.secret, config, self.generation, view, self.replaced)
 
 
 class HostInfo(msgspec.Struct, frozen=True):

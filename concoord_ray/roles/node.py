@@ -23,7 +23,6 @@ from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send
-from concoord_ray.roles.crash_guard import DEADLY_RETRY_S, PoisonSlot
 from concoord_ray.roles.directory import (
     AskDirectory,
     Boot,
@@ -36,6 +35,27 @@ from concoord_ray.roles.directory import (
 )
 from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode
 from concoord_ray.storage.files import is_locked, taken
+
+logger = logging.getLogger(__name__)
+
+#: The exit status of a role that stopped itself.
+EXIT_BROKEN = 70
+#: After a pause of this many ticks, a process first receives what was sent meanwhile.
+AWAY_TICKS = 5
+#: Interval of a member's reports to the registries, and of its search for registries that are not connected.
+_REPORT_INTERVAL_S = 0.5
+#: Silence of a registry, or of a member as seen by a registry, before another process at its index replaces it
+#: although its connection is open: its process or machine may be paused.
+SILENT_AFTER_S = 2.5
+#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
+#: registry.
+_FORGET_AFTER_S = 60.0
+_REGISTRY = Role.REGISTRY
+#: Interval of checks whether a data directory was released.
+_LOOK_EVERY_S = 1.0
+#: Pause of a replica before it tries a poison slot again, and the most calls that its error names.
+POISON_RETRY_S = 30.0
+_NAMED_CALLS = 8
 
 
 class FailStop:
@@ -79,9 +99,6 @@ class FailStop:
             self.fail(error)
 
 
-_LOOK_EVERY_S = 1.0
-
-
 async def begin_again_if_free(node: Node, mine: Path, has_begun: Callable[[], bool]) -> None:
     """Restart this member when a directory that was in use is released, unless it ``has_begun`` with ``mine``.
 
@@ -96,23 +113,6 @@ async def begin_again_if_free(node: Node, mine: Path, has_begun: Callable[[], bo
         free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
         if free and not has_begun():
             exit_broken(node.me, StorageBusy(f"{free[0]} was another process's and is free now: begin again with it."))
-
-
-logger = logging.getLogger(__name__)
-
-#: The exit status of a role that stopped itself.
-EXIT_BROKEN = 70
-#: After a pause of this many ticks, a process first receives what was sent meanwhile.
-AWAY_TICKS = 5
-#: Interval of a member's reports to the registries, and of its search for registries that are not connected.
-_REPORT_INTERVAL_S = 0.5
-#: Silence of a registry, or of a member as seen by a registry, before another process at its index replaces it
-#: although its connection is open: its process or machine may be paused.
-SILENT_AFTER_S = 2.5
-#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
-#: registry.
-_FORGET_AFTER_S = 60.0
-_REGISTRY = Role.REGISTRY
 
 
 class NodeOwner(Protocol):
@@ -205,7 +205,7 @@ class Node:
         """End the process after an error that the role must not survive; Ray restarts it.
 
         A disk fault, or a slot that kills processes, will persist for a while. Then the role leaves the ensemble at
-        once, which others see, but the process ends only after ``disk_retry_s`` or ``DEADLY_RETRY_S``, to limit the
+        once, which others see, but the process ends only after ``disk_retry_s`` or ``POISON_RETRY_S``, to limit the
         rate of restarts.
         """
         if not isinstance(error, (StorageError, PoisonSlot)):
@@ -220,7 +220,7 @@ class Node:
             await self.stop()
         except Exception:  # The process ends in any case, and that closes its connections.
             logger.exception("%s has not left as it should", self.me)
-        await asyncio.sleep(DEADLY_RETRY_S if isinstance(error, PoisonSlot) else self.boot.config.disk_retry_s)
+        await asyncio.sleep(POISON_RETRY_S if isinstance(error, PoisonSlot) else self.boot.config.disk_retry_s)
         exit_broken(self.me, error)
 
     def own_report(self) -> MemberReport:
@@ -377,6 +377,36 @@ def exit_broken(member: Member, error: BaseException) -> NoReturn:
     logger.critical("%s stops: %s", member, error, exc_info=error)
     logging.shutdown()
     os._exit(EXIT_BROKEN)
+
+
+class PoisonSlot(Exception):
+    """Raised instead of executing a slot in which successive processes of this replica have died."""
+
+    def __init__(self, slot: int, deaths: int, calls: Sequence[str]) -> None:
+        self.slot = slot
+        self._deaths = deaths
+        self._calls = calls
+        #: The newest snapshot on this node's disk, and the first slot that it does not have.
+        self.snapshot: tuple[Path, int] | None = None
+        super().__init__(slot, deaths, calls)
+
+    def __str__(self) -> str:
+        named = ", ".join(self._calls[:_NAMED_CALLS]) or "no call"
+        if len(self._calls) > _NAMED_CALLS:
+            named += f", and {len(self._calls) - _NAMED_CALLS} more"
+        if len(self._calls) != 1:
+            named += "; or it is a call that waited, and goes on there"
+        text = (
+            f"slot {self.slot} of the log is not executed, for {self._deaths} lives of this replica in a row have died "
+            f"while they executed it. In it: {named}. What ends its process (a crash in native code, os._exit, a lack "
+            f"of memory) ends that of every replica. It is tried again after {POISON_RETRY_S:g} s. The log cannot "
+            "leave it out: concoord.recover() begins again from the state before it, without this slot and those after "
+            "it."
+        )
+        if self.snapshot is not None:
+            path, slot = self.snapshot
+            text += f" Or give it source={str(path)!r}, of this node: what was executed from slot {slot} on is lost."
+        return text
 
 
 #: A value above this size is large.

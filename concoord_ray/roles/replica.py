@@ -27,10 +27,9 @@ from concoord_ray.net.links import Links
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.apply import ApplyThread
-from concoord_ray.roles.crash_guard import PoisonSlot, find_crash_guard
+from concoord_ray.roles.apply import ApplyThread, find_crash_guard
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, begin_again_if_free
+from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, PoisonSlot, begin_again_if_free
 from concoord_ray.roles.wire import URGENT, WireMessage, encode
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reply, Request, ServiceMessage
@@ -39,145 +38,6 @@ from concoord_ray.rsm.service import Reading, Service, ToClient
 from concoord_ray.rsm.snapshot import SnapshotFailed, header
 from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 from concoord_ray.storage.files import SnapshotFiles, open_furthest
-
-
-class SnapshotStore:
-    """The snapshots of one replica. Its methods run on the loop, which never waits for the disk.
-
-    A restart begins from the newest, and the log below it may be dropped. ``rsm.transfer.SnapshotSchedule`` decides
-    when one is due; this class writes it.
-
-    The role ends if a write fails, because the disk is full for example: without snapshots the log is kept, and would
-    fill the disks of the whole ensemble.
-    """
-
-    def __init__(self, boot: Boot, fail_stop: FailStop) -> None:
-        self._files = open_furthest(
-            boot.data_directory(), lambda directory: SnapshotFiles(directory, ensemble=boot.ensemble)
-        )
-        self.schedule = SnapshotSchedule(boot.config)
-        self._fail_stop = fail_stop
-        #: The disk's tasks, done one at a time, in order.
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._disk_lock = asyncio.Lock()
-        self._discards = 0
-
-    @property
-    def directory(self) -> Path:
-        """The directory of the snapshot files."""
-        return self._files.directory
-
-    def newest(self) -> bytes | None:
-        """Return the snapshot to start from, if any. Call it only after the first view is decided."""
-        self._files.adopt_seed()
-        found = self._files.newest()
-        if found is None:
-            return None
-        slot, data = found
-        self.schedule.found(slot, len(data))
-        return data
-
-    def newest_file(self) -> tuple[Path, int] | None:
-        """Return file and slot of the newest snapshot, intact or not."""
-        slot = self._files.reach
-        return None if slot < 0 else (self.directory / f"snapshot-{slot:020}", slot)
-
-    async def begin_with(self, snapshot: bytes) -> None:
-        """Write the ensemble's first snapshot. It must be on disk before the first view is decided."""
-        await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
-
-    def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
-        """Write a snapshot, unless the disk has one as new; call ``kept`` when it is on disk."""
-        if self.schedule.begin(snapshot.slot, learner):
-            self._begin(self._write(snapshot, kept, self._discards))
-
-    def discard(self) -> None:
-        """Set aside all snapshots, also one that is being written, because their state is known to be wrong."""
-        self._discards += 1
-        self.schedule.discarded()
-        self._begin(self._set_aside())
-
-    async def close(self) -> None:
-        """Wait for the disk's tasks, and release the directory."""
-        if self._tasks:
-            await asyncio.wait(self._tasks)  # Their errors go to the role.
-        self._files.close()
-
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._fail_stop.watch(asyncio.get_running_loop().create_task(work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _write(self, snapshot: Snapshot, kept: Callable[[], None], discards: int) -> None:
-        async with self._disk_lock:
-            await asyncio.to_thread(self._files.write, snapshot.slot, snapshot.data)
-        self.schedule.written(snapshot.slot, len(snapshot.data))
-        if self._discards > discards:  # The snapshot is of the wrong state, and is set aside next.
-            self.schedule.discarded()
-        self._fail_stop.step(kept)
-
-    async def _set_aside(self) -> None:
-        async with self._disk_lock:
-            await asyncio.to_thread(self._files.set_all_aside)
-
-
-class Replies:
-    """Per-client send queues with back-pressure.
-
-    If a client does not read, its answers wait here, and no other client waits. ``crowded`` is called when a client
-    stops reading, ``has_room`` when it goes on. The number of answers is bounded: the executor bounds unacknowledged
-    answers of commands, and no more reads are executed until the client has read its answers
-    (``rsm.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again over
-    another.
-    """
-
-    def __init__(
-        self, links: Links, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
-    ) -> None:
-        """If more than ``limit`` messages wait for a client, its connection is closed."""
-        self._links = links
-        self._limit = limit
-        self._crowded = crowded
-        self._has_room = has_room
-        self._held: dict[Member, deque[ServiceMessage]] = {}
-
-    def send(self, messages: list[ToClient]) -> None:
-        """Send messages, each after the earlier ones to its client, or at once if it is urgent."""
-        links, is_alone = self._links, len(messages) == 1
-        for to, message in messages:
-            if type(message) in URGENT:
-                links.send(to, encode(message), urgent=True)
-            elif self._held and (held := self._held.get(to)) is not None:
-                held.append(message)
-                if len(held) > self._limit:
-                    links.disconnect(to)
-            else:
-                payload = encode(message)
-                if is_alone and links.send_now(to, payload):
-                    return
-                if links.has_room(to):
-                    links.send(to, payload)
-                else:
-                    self._held[to] = deque((message,))
-                    self._crowded(to)
-                    links.when_room(to, partial(self._go_on, to))
-
-    def disconnected(self, client: Member) -> None:
-        """Drop the queue of a client whose connection has closed."""
-        self._held.pop(client, None)
-
-    def _go_on(self, to: Member) -> None:
-        held = self._held.get(to)
-        if held is None:
-            return
-        while held and self._links.has_room(to):
-            self._links.send(to, encode(held.popleft()))
-        if held:
-            self._links.when_room(to, partial(self._go_on, to))
-        else:
-            del self._held[to]
-            self._has_room(to)
-
 
 logger = logging.getLogger(__name__)
 
@@ -520,3 +380,141 @@ class ReplicaRole:
         for reply in reads:
             service.answer(reply)
         self._perform()
+
+
+class SnapshotStore:
+    """The snapshots of one replica. Its methods run on the loop, which never waits for the disk.
+
+    A restart begins from the newest, and the log below it may be dropped. ``rsm.transfer.SnapshotSchedule`` decides
+    when one is due; this class writes it.
+
+    The role ends if a write fails, because the disk is full for example: without snapshots the log is kept, and would
+    fill the disks of the whole ensemble.
+    """
+
+    def __init__(self, boot: Boot, fail_stop: FailStop) -> None:
+        self._files = open_furthest(
+            boot.data_directory(), lambda directory: SnapshotFiles(directory, ensemble=boot.ensemble)
+        )
+        self.schedule = SnapshotSchedule(boot.config)
+        self._fail_stop = fail_stop
+        #: The disk's tasks, done one at a time, in order.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._disk_lock = asyncio.Lock()
+        self._discards = 0
+
+    @property
+    def directory(self) -> Path:
+        """The directory of the snapshot files."""
+        return self._files.directory
+
+    def newest(self) -> bytes | None:
+        """Return the snapshot to start from, if any. Call it only after the first view is decided."""
+        self._files.adopt_seed()
+        found = self._files.newest()
+        if found is None:
+            return None
+        slot, data = found
+        self.schedule.found(slot, len(data))
+        return data
+
+    def newest_file(self) -> tuple[Path, int] | None:
+        """Return file and slot of the newest snapshot, intact or not."""
+        slot = self._files.reach
+        return None if slot < 0 else (self.directory / f"snapshot-{slot:020}", slot)
+
+    async def begin_with(self, snapshot: bytes) -> None:
+        """Write the ensemble's first snapshot. It must be on disk before the first view is decided."""
+        await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
+
+    def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
+        """Write a snapshot, unless the disk has one as new; call ``kept`` when it is on disk."""
+        if self.schedule.begin(snapshot.slot, learner):
+            self._begin(self._write(snapshot, kept, self._discards))
+
+    def discard(self) -> None:
+        """Set aside all snapshots, also one that is being written, because their state is known to be wrong."""
+        self._discards += 1
+        self.schedule.discarded()
+        self._begin(self._set_aside())
+
+    async def close(self) -> None:
+        """Wait for the disk's tasks, and release the directory."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)  # Their errors go to the role.
+        self._files.close()
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _write(self, snapshot: Snapshot, kept: Callable[[], None], discards: int) -> None:
+        async with self._disk_lock:
+            await asyncio.to_thread(self._files.write, snapshot.slot, snapshot.data)
+        self.schedule.written(snapshot.slot, len(snapshot.data))
+        if self._discards > discards:  # The snapshot is of the wrong state, and is set aside next.
+            self.schedule.discarded()
+        self._fail_stop.step(kept)
+
+    async def _set_aside(self) -> None:
+        async with self._disk_lock:
+            await asyncio.to_thread(self._files.set_all_aside)
+
+
+class Replies:
+    """Per-client send queues with back-pressure.
+
+    If a client does not read, its answers wait here, and no other client waits. ``crowded`` is called when a client
+    stops reading, ``has_room`` when it goes on. The number of answers is bounded: the executor bounds unacknowledged
+    answers of commands, and no more reads are executed until the client has read its answers
+    (``rsm.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again over
+    another.
+    """
+
+    def __init__(
+        self, links: Links, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
+    ) -> None:
+        """If more than ``limit`` messages wait for a client, its connection is closed."""
+        self._links = links
+        self._limit = limit
+        self._crowded = crowded
+        self._has_room = has_room
+        self._held: dict[Member, deque[ServiceMessage]] = {}
+
+    def send(self, messages: list[ToClient]) -> None:
+        """Send messages, each after the earlier ones to its client, or at once if it is urgent."""
+        links, is_alone = self._links, len(messages) == 1
+        for to, message in messages:
+            if type(message) in URGENT:
+                links.send(to, encode(message), urgent=True)
+            elif self._held and (held := self._held.get(to)) is not None:
+                held.append(message)
+                if len(held) > self._limit:
+                    links.disconnect(to)
+            else:
+                payload = encode(message)
+                if is_alone and links.send_now(to, payload):
+                    return
+                if links.has_room(to):
+                    links.send(to, payload)
+                else:
+                    self._held[to] = deque((message,))
+                    self._crowded(to)
+                    links.when_room(to, partial(self._go_on, to))
+
+    def disconnected(self, client: Member) -> None:
+        """Drop the queue of a client whose connection has closed."""
+        self._held.pop(client, None)
+
+    def _go_on(self, to: Member) -> None:
+        held = self._held.get(to)
+        if held is None:
+            return
+        while held and self._links.has_room(to):
+            self._links.send(to, encode(held.popleft()))
+        if held:
+            self._links.when_room(to, partial(self._go_on, to))
+        else:
+            del self._held[to]
+            self._has_room(to)

@@ -25,10 +25,11 @@ import shutil
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import blake2b
+from itertools import starmap
 from pathlib import Path
 from typing import Any, NamedTuple, Union
 
@@ -58,6 +59,9 @@ _KEPT_ASIDE = 8
 WATERMARK_FILE = "watermark"
 _NUMBER = struct.Struct(">Q")
 _CHECKSUM_BYTES = 8
+_64_BITS = (1 << 64) - 1
+_EMPTY_HASH = blake2b(digest_size=_CHECKSUM_BYTES)
+_SIGNED = struct.Struct(">q")
 
 FILE_NAME = "acceptor.sqlite"
 _PAGE_BYTES = 4096
@@ -84,6 +88,7 @@ _READ_ONLY = "mode=ro&vfs=unix-none"
 _MACHINE = ("disk I/O error", "database or disk is full", "database is locked", "unable to open database file")
 #: Rows in one statement, which is a transaction by itself and waits once for the interpreter lock.
 _ROWS_AT_ONCE = 64
+_COLUMNS = 5
 #: A checkpoint is due after about so many pages of log. It delays a commit while it writes them.
 _CHECKPOINT_PAGES = 512
 #: An estimate that is right for large rows, and too low for small ones.
@@ -110,6 +115,8 @@ class _Account:
 
     def see(self, content: Content) -> None:
         """Take note of what a row says."""
+        if isinstance(content, Accepted):
+            return
         if isinstance(content, Promised):
             self.promised[content.epoch] = content.ballot
         elif isinstance(content, Truncated):
@@ -125,15 +132,15 @@ class _Account:
 
     def add(self, row: Row) -> None:
         """Count one row more."""
-        if row.kind == Kind.ACCEPTED:
-            self.highest_slot = max(self.highest_slot, row.slot)
+        if row.kind == _ACCEPTED and row.slot > self.highest_slot:
+            self.highest_slot = row.slot
         self.rows += 1
-        self.checksums = (self.checksums + row.checksum) % (1 << 64)
+        self.checksums = (self.checksums + row.checksum) & _64_BITS
 
     def subtract(self, checksum: int) -> None:
         """Count one row less."""
         self.rows -= 1
-        self.checksums = (self.checksums - checksum) % (1 << 64)
+        self.checksums = (self.checksums - checksum) & _64_BITS
 
     def totals(self) -> Totals:
         """Return the totals to write with the next commit."""
@@ -141,9 +148,9 @@ class _Account:
 
     def is_dropped(self, kind: int, slot: int, epoch: int) -> bool:
         """Return whether the row with this key is truncated."""
-        if kind == Kind.ACCEPTED and slot < self.truncated.below:
+        if kind == _ACCEPTED and slot < self.truncated.below:
             return True
-        return kind in (Kind.JOINED, Kind.ACCEPTED, Kind.PROMISED) and epoch < self.truncated.first_epoch
+        return epoch < self.truncated.first_epoch and kind in (Kind.JOINED, Kind.ACCEPTED, Kind.PROMISED)
 
 
 class DurableStorage:
@@ -220,7 +227,7 @@ class DurableStorage:
     def load(self) -> list[Record]:
         """Return the records, in an order in which an acceptor can replay them. Raises ``StorageCorrupt``."""
         contents = (
-            _content(self._path, row) for row in self._database.rows() if not self._account.is_dropped(*row[:3])
+            _content(self._path, row) for row in self._database.rows() if not self._account.is_dropped(*row.key())
         )
         return [content for content in contents if not isinstance(content, (DataIdentity, Manifest, Totals))]
 
@@ -269,21 +276,21 @@ class DurableStorage:
         account = self._account
         if isinstance(record, Accepted) and record.pvalue.ballot > account.promised.get(record.epoch, BOTTOM):
             self._stage(Promised(record.epoch, record.pvalue.ballot), staged)
-        elif isinstance(record, Truncated):
+        elif type(record) is Truncated:
             past = account.truncated
             record = Truncated(max(record.below, past.below), max(record.first_epoch, past.first_epoch))
             self._is_purging = True
         row = to_row(record)
-        if not account.is_dropped(*row[:3]):
-            staged[row[:3]] = row
+        if not account.is_dropped(row.kind, row.slot, row.epoch):
+            staged[row.key()] = row
             account.see(record)
 
     def _count(self, rows: Sequence[Row]) -> None:
         """Count rows that are about to be written, instead of those that they replace."""
         account = self._account
         for row in rows:
-            if row.kind != Kind.ACCEPTED or row.slot <= account.highest_slot:  # Above it, none is replaced.
-                replaced = self._database.checksum_of(row[:3])
+            if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # Above it, none is replaced.
+                replaced = self._database.checksum_of(row.key())
                 if replaced is not None:
                     account.subtract(replaced)
             account.add(row)
@@ -450,7 +457,7 @@ def _verified(path: Path, found: Callable[[Content], None] = lambda _: None) -> 
         content = _content(path, row)
         account.see(content)
         found(content)
-        if row[:3] != TOTALS:
+        if row.key() != TOTALS:
             account.add(row)
     stored = account.stored
     if stored is None:
@@ -468,7 +475,7 @@ def _content(path: Path, row: Row) -> Content:
     try:
         return from_row(row)
     except ValueError as error:
-        raise corrupt(path, f"table records: row {Key(*row[:3])}: {error}") from error
+        raise corrupt(path, f"table records: row {Key(*row.key())}: {error}") from error
 
 
 def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity | None) -> None:
@@ -583,7 +590,7 @@ class Key(NamedTuple):
         return f"{name} (slot {self.slot}, epoch {self.epoch})"
 
 
-class Row(NamedTuple):
+class Row(msgspec.Struct, frozen=True, gc=False):
     """One row, as stored.
 
     The content is the record as MessagePack, which implies the record's table (its tag) and key. So a row whose key
@@ -596,10 +603,16 @@ class Row(NamedTuple):
     checksum: int
     content: bytes
 
+    def key(self) -> tuple[int, int, int]:
+        """Return the fields of the row's ``Key``."""
+        return self.kind, self.slot, self.epoch
 
-TOTALS = Key(Kind.TOTALS)
-_KEYS: dict[type[Content], Callable[[Any], Key]] = {
-    Accepted: lambda record: Key(Kind.ACCEPTED, record.pvalue.slot, record.epoch),
+
+#: The kinds of every commit, as plain numbers, which are quicker to look up and to give to SQLite.
+_ACCEPTED = int(Kind.ACCEPTED)
+TOTALS = Key(int(Kind.TOTALS))
+_KEYS: dict[type[Content], Callable[[Any], tuple[int, int, int]]] = {
+    Accepted: lambda record: (_ACCEPTED, record.pvalue.slot, record.epoch),
     Promised: lambda record: Key(Kind.PROMISED, 0, record.epoch),
     Joined: lambda record: Key(Kind.JOINED, 0, record.view.epoch),
     Truncated: lambda _: Key(Kind.TRUNCATED),
@@ -615,7 +628,8 @@ _decode = msgspec.msgpack.Decoder(Content).decode
 def to_row(content: Content) -> Row:
     """Return the row of a record."""
     data = _encode(content)
-    return Row(*_key_of(content), _checksum(data), data)
+    kind, slot, epoch = _key_of(content)
+    return Row(kind, slot, epoch, _checksum(data), data)
 
 
 def from_row(row: Row) -> Content:
@@ -630,22 +644,29 @@ def from_row(row: Row) -> Content:
         content: Content = _decode(row.content)
     except msgspec.MsgspecError as error:
         raise ValueError(f"its content is no record of this version: {error}") from error
-    if _key_of(content) != row[:3]:
-        raise ValueError(f"it is where {_key_of(content)} was written")
+    if _key_of(content) != row.key():
+        raise ValueError(f"it is where {Key(*_key_of(content))} was written")
     return content
 
 
-def _key_of(content: Content) -> Key:
+def _key_of(content: Content) -> tuple[int, int, int]:
     return _KEYS[type(content)](content)
 
 
 def _checksum(data: bytes) -> int:
+    checksum: int = _SIGNED.unpack(_hash(data))[0]
+    return checksum
+
+
+def _hash(data: bytes) -> bytes:
     """Return 8 bytes of BLAKE2b, which take a microsecond for a small row.
 
     It is not linear, unlike a CRC. So related errors in a row, its checksum and the sum of all checksums do not cancel
     out.
     """
-    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big", signed=True)
+    state = _EMPTY_HASH.copy()
+    state.update(data)
+    return state.digest()
 
 
 _encode_identity = msgspec.msgpack.Encoder().encode
@@ -667,7 +688,7 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
     except FileNotFoundError:
         return None
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    if len(content) <= _NUMBER.size or _watermark_checksum(content) != checksum:
+    if len(content) <= _NUMBER.size or _hash(content) != checksum:
         raise StorageCorrupt(f"{path}: its {len(data)} bytes are not the number of a commit, whose it is, a checksum.")
     try:
         return WatermarkRecord(_NUMBER.unpack_from(content)[0], _decode_identity(content[_NUMBER.size :]))
@@ -714,11 +735,7 @@ class Watermark:
 
 def _encode_watermark(commit: int, identity: bytes) -> bytes:
     content = _NUMBER.pack(commit) + identity
-    return content + _watermark_checksum(content)
-
-
-def _watermark_checksum(content: bytes) -> bytes:
-    return blake2b(content, digest_size=_CHECKSUM_BYTES).digest()
+    return content + _hash(content)
 
 
 def log_of(path: Path) -> Path:
@@ -827,11 +844,19 @@ class Database:
 
     def write(self, rows: Sequence[Row]) -> None:
         """Insert or replace rows, all or none; durable on return unless inside of ``with transaction()``."""
-        self._log_pages += 2 + len(rows) // _ROWS_A_PAGE + sum(len(row.content) for row in rows) // _PAGE_BYTES
-        with self.transaction() if len(rows) > _ROWS_AT_ONCE else nullcontext():
-            for first in range(0, len(rows), _ROWS_AT_ONCE):
-                some = rows[first : first + _ROWS_AT_ONCE]
-                self._connection.execute(_upsert_statement(len(some)), [column for row in some for column in row])
+        columns: list[int | bytes] = []
+        size_bytes = 0
+        for row in rows:
+            columns += row.kind, row.slot, row.epoch, row.checksum, row.content
+            size_bytes += len(row.content)
+        self._log_pages += 2 + len(rows) // _ROWS_A_PAGE + size_bytes // _PAGE_BYTES
+        if 0 < len(rows) <= _ROWS_AT_ONCE:
+            self._connection.execute(_upsert_statement(len(rows)), columns)
+            return
+        with self.transaction():
+            for first in range(0, len(columns), _COLUMNS * _ROWS_AT_ONCE):
+                some = columns[first : first + _COLUMNS * _ROWS_AT_ONCE]
+                self._connection.execute(_upsert_statement(len(some) // _COLUMNS), some)
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -862,9 +887,8 @@ class Database:
         if unused < _SPARE_PAGES or 2 * unused < pages:
             return False
         self._log_pages += _PAGES_GIVEN_BACK
-        for _ in range(
-            _PAGES_GIVEN_BACK
-        ):  # One by one: it gives no rows, so execute() would stop after the first page.
+        # One by one: the statement gives no rows, so execute() would stop after the first page.
+        for _ in range(_PAGES_GIVEN_BACK):
             self._connection.execute("PRAGMA incremental_vacuum(1)")
         return True
 
@@ -905,7 +929,7 @@ def _check(path: Path, connection: sqlite3.Connection) -> None:
 
 def _rows(connection: sqlite3.Connection) -> Iterator[Row]:
     query = "SELECT kind, slot, epoch, checksum, content FROM records ORDER BY kind, slot, epoch"
-    return map(Row._make, connection.execute(query))
+    return starmap(Row, connection.execute(query))
 
 
 def _ask(connection: sqlite3.Connection, name: str) -> str | int:

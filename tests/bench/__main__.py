@@ -133,7 +133,7 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
         kind = "with storage" if is_durable else "in memory"
         found: list[Row] = []
         for calls, target in ((locks, 0.5 if is_durable else 0.2), (writes, 0.6 if is_durable else 0.0)):
-            samples = latencies(calls, rounds=rounds, calls_per_round=50)
+            samples = latencies(calls, rounds=rounds, calls_per_round=200)
             mine, *theirs = samples
             best = min(theirs, key=lambda each: samples[each].quantile(0.5), default=mine)
             found += rows(samples, best, {mine: target})

@@ -57,9 +57,9 @@ class Row(msgspec.Struct, kw_only=True):
 
 
 def latencies(
-    calls: Mapping[str, Callable[[], object]], *, rounds: int, calls_per_round: int, warm_up: int = 30
+    calls: Mapping[str, Callable[[], object]], *, rounds: int, calls_per_round: int, warm_up: int = 500
 ) -> dict[str, Samples]:
-    """Time calls, one after the other."""
+    """Time calls, one after the other. The warm-up lets Java compile ZooKeeper, and write-ahead logs grow to size."""
     samples = {name: Samples() for name in calls}
     for call in calls.values():
         for _ in range(warm_up):

@@ -10,7 +10,7 @@ import pytest
 
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
-from concoord_ray.roles.acceptor import AcceptorRole
+from concoord_ray.roles.acceptor import AcceptorRole, manifest_of
 from concoord_ray.roles.directory import Boot, HostInfo
 from concoord_ray.roles.wire import decode
 from concoord_ray.storage.durable import DurableStorage, read_votes
@@ -55,7 +55,7 @@ async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.Monk
         if to == LEADER:
             votes = read_votes(it.data_directory())
             assert votes is not None
-            assert votes.manifest == it.manifest(view)
+            assert votes.manifest == manifest_of(it, view)
             sent.append(payload)
 
     monkeypatch.setattr(role.node.links, "send", send)

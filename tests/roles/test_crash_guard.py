@@ -15,10 +15,9 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.paxos.messages import Decided
-from concoord_ray.roles import crash_guard
-from concoord_ray.roles.apply import ApplyThread
-from concoord_ray.roles.crash_guard import CrashGuard, PoisonSlot, deadly_slot, find_crash_guard
-from concoord_ray.roles.node import FailStop
+from concoord_ray.roles import apply
+from concoord_ray.roles.apply import ApplyThread, CrashGuard, find_crash_guard, poison_slot
+from concoord_ray.roles.node import FailStop, PoisonSlot
 from concoord_ray.rsm.command import NOOP, Batch, Call, Entry, encode_message
 from concoord_ray.rsm.executor import Executor
 
@@ -101,11 +100,11 @@ def test_a_held_slot_is_tried_again_after_a_restart(path: Path) -> None:
 
 @pytest.mark.parametrize("end", ["os._exit(1)", "os.abort()", "os.kill(os.getpid(), 9)"])
 def test_the_guard_outlives_its_process(path: Path, end: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crash_guard, "_DEADLY_AFTER_DEATHS", 1)
+    monkeypatch.setattr(apply, "_POISON_AFTER_DEATHS", 1)
     code = f"""
 import os
 from pathlib import Path
-from concoord_ray.roles.crash_guard import CrashGuard
+from concoord_ray.roles.apply import CrashGuard
 guard = CrashGuard.open(Path({str(path)!r}))
 guard.begin(41)
 guard.end(41)
@@ -209,7 +208,7 @@ def test_the_error_names_the_call_of_a_batch_that_was_deadly(path: Path) -> None
         guard.close()
     guard = CrashGuard.open(path)
     executor = Executor("here")
-    assert str(deadly_slot(guard, executor, encode_message(Batch(0, 0, entries)))).count("m of object 12.") == 1
+    assert str(poison_slot(guard, executor, encode_message(Batch(0, 0, entries)))).count("m of object 12.") == 1
     guard.close()
 
 

@@ -89,11 +89,11 @@ def test_a_full_old_connection_does_not_block_the_new_one() -> None:
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
         links.opened(old)
         old.has_room = False
-        replies.send(CLIENT, answer(1))
+        replies.send([(CLIENT, answer(1))])
         assert CLIENT in service._crowded
         links.opened(new)
         links.closed(old, None)
-        replies.send(CLIENT, answer(2))
+        replies.send([(CLIENT, answer(2))])
         assert new.sent[1:] == [answer(2)]
         assert not service._crowded
 

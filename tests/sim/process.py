@@ -31,7 +31,7 @@ from unittest.mock import patch
 from concoord_ray.client import caller, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import apply, crash_guard, replica
+from concoord_ray.roles import apply, replica
 from concoord_ray.rsm import transfer
 from concoord_ray.rsm.codec import ChunkedBytes
 from tests.sim.clock import Livelock, LocalTimer
@@ -471,7 +471,7 @@ _REPLACED: dict[Any, Any] = {
     apply.Child: _Child,
     links._bind: _bind,
     #: A simulated process dies between two slots, never in one.
-    crash_guard.find_crash_guard: lambda *_: crash_guard.CrashGuard(),
+    apply.find_crash_guard: lambda *_: apply.CrashGuard(),
 }
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.

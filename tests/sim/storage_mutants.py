@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from concoord_ray.storage import durable
@@ -27,7 +29,7 @@ _REFUSED = frozenset({"UndamagedDiskIsAccepted"})
 def _unchecked(original: Any) -> Any:
     def from_row(row: Row) -> Any:
         is_content = isinstance(row.content, bytes)
-        return original(row._replace(checksum=durable._checksum(row.content)) if is_content else row)
+        return original(replace(row, checksum=durable._checksum(row.content)) if is_content else row)
 
     return from_row
 
