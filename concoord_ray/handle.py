@@ -264,9 +264,9 @@ class _GivingBack(Method[P, R]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         call: PendingCall | None = None
         try:
-            values = resolved(args, kwargs)
+            positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_attachment().client
-            call = BlockingCall(self._command(client, *values), False, self._flags)
+            call = BlockingCall(self._command(client, positional, keywords), False, self._flags)
             result: R = client.give_back(call, self._timeout_s)
             return result
         except BaseException:

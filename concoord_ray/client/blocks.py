@@ -23,10 +23,10 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
-from concoord_ray.client.calls import AwaitedCall, BlockingCall, Holding, PendingCall, current_owner
+from concoord_ray.client.calls import GIVES_BACK, PARKS, AwaitedCall, BlockingCall, Holding, PendingCall, current_owner
 from concoord_ray.client.client import Client
 from concoord_ray.errors import OutcomeUnknown
-from concoord_ray.rsm.command import Call, Command, MethodFlag
+from concoord_ray.rsm.command import Call, Command
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class ContextManager:
         client, take, giving_back, timeout_s = self.concoord_taking()
         block = self._entering(client, giving_back)
         try:
-            result = client.call(take, timeout_s=timeout_s, flags=MethodFlag.PARKS, holding=block)
+            result = client.call(take, timeout_s=timeout_s, flags=PARKS, holding=block)
         except BaseException:
             client.lose_holding(block)
             raise
@@ -111,14 +111,14 @@ class ContextManager:
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
         client, left, command = self._leaving(block)
-        call = BlockingCall(command, readonly=False, flags=MethodFlag.GIVES_BACK)
+        call = BlockingCall(command, readonly=False, flags=GIVES_BACK)
         client.end_block(left, call, client.boot.config.quorum_timeout_s)
         self._left(client, call, *exception)
 
     def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
         """Release the object. The call is made at once, before the result is awaited."""
         client, left, command = self._leaving(block)
-        call = AwaitedCall(command, readonly=False, flags=MethodFlag.GIVES_BACK)
+        call = AwaitedCall(command, readonly=False, flags=GIVES_BACK)
         client.end_holding(left, call)
         return self._await_end(client, call, *exception)
 
@@ -138,8 +138,8 @@ class ContextManager:
 
     async def _enter(self, client: Client, take: Command, timeout_s: float | None, block: _BlockState) -> Any:
         try:
-            await client.turn(MethodFlag.PARKS)
-            result = await client.call_async(take, timeout_s=timeout_s, flags=MethodFlag.PARKS, holding=block)
+            await client.turn(PARKS)
+            result = await client.call_async(take, timeout_s=timeout_s, flags=PARKS, holding=block)
         except BaseException:
             client.lose_holding(block)
             raise
@@ -153,11 +153,12 @@ class ContextManager:
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
-        block = _BlockState()
-        if leave is not None and _last.frame == id(sys._getframe(2)) and all(of is self for of in leave.args):
-            block = leave.keywords["block"]
+        if leave is not None and _last.frame == id(sys._getframe(2)) and (not leave.args or leave.args[0] is self):
+            block: _BlockState = leave.keywords["block"]
             block.is_watched = True
             client.watch(leave, block)
+        else:
+            block = _BlockState()
         block.client, block.giving_back = client, giving_back
         return block
 

@@ -157,6 +157,8 @@ class Cancellations:
 
     def seen(self, entry: Entry) -> bool:
         """Note that the caller has seen the end of an entry. Returns False if it must not be acknowledged yet."""
+        if not (self._timers or self._unseen or self._under_way or self._untaken):
+            return True
         key = (entry.session, entry.seq)
         if self._timers and (timer := self._timers.pop(key, None)) is not None:
             timer.cancel()
@@ -405,11 +407,14 @@ class Caller(LeaderClient):
         """Acknowledge entries whose replies the process has."""
         now_s = time.monotonic()
         for entry in entries:
-            key = entry.session, entry.seq
-            self._travelling.pop(key, None)
-            may_acknowledge = self._cancellations.seen(entry) and key not in self._calls  # Else when it ends.
-            if may_acknowledge and self._session is not None and self._session.id == entry.session:
-                self._session.acknowledge(entry.seq, now_s)
+            self._acknowledge(entry, now_s)
+
+    def _acknowledge(self, entry: Entry, now_s: float) -> None:
+        key = entry.session, entry.seq
+        self._travelling.pop(key, None)
+        may_acknowledge = self._cancellations.seen(entry) and key not in self._calls  # Else when it ends.
+        if may_acknowledge and self._session is not None and self._session.id == entry.session:
+            self._session.acknowledge(entry.seq, now_s)
 
     def is_led_by(self, replica: Member) -> bool:
         """Return whether this replica leads, as far as this process has heard. Callable from any thread."""
@@ -564,7 +569,7 @@ class Caller(LeaderClient):
                 elif call.may_be_granted(ending):
                     self._cancellations.await_taker(call)
                 else:
-                    self.acknowledge([call.entry])
+                    self._acknowledge(call.entry, time.monotonic())
         if call is not None:
             call.end(ending)
 

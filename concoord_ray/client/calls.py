@@ -268,7 +268,7 @@ class Fate(Enum):
 
 #: For the path of every call, as ``rsm.command.PLAIN``. The & of an IntFlag is slower still.
 OPEN, TAKEN = Fate.OPEN, Fate.TAKEN
-_PARKS, _AWAITS_LOSS, _GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
+PARKS, _AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 
 
 class PendingCall:
@@ -285,7 +285,7 @@ class PendingCall:
         self.readonly = readonly
         #: Those of ``MethodFlag``.
         self.flags = flags
-        self.may_park = flags & _PARKS != 0
+        self.may_park = flags & PARKS != 0
         #: Set once it is numbered.
         self.entry: Entry | None = None
         #: Whether a replica may have the entry already.
@@ -302,7 +302,7 @@ class PendingCall:
     @property
     def gives_back(self) -> bool:
         """Whether it releases something. Then it is executed even if its caller is cancelled."""
-        return self.flags & _GIVES_BACK != 0
+        return self.flags & GIVES_BACK != 0
 
     def end(self, ending: Ending) -> None:
         """Record how the call ended. Subclasses wake the caller."""
@@ -392,7 +392,7 @@ class AwaitedCall(PendingCall):
     __slots__ = ("_waker", "future")
 
     def __init__(self, command: Command, readonly: bool, flags: int = 0) -> None:
-        super().__init__(command, readonly, flags)
+        PendingCall.__init__(self, command, readonly, flags)
         loop = asyncio.get_running_loop()
         #: Done when the call has ended.
         self.future: asyncio.Future[None] = loop.create_future()

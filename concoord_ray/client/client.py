@@ -27,6 +27,8 @@ from typing import Any
 
 from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import (
+    GIVES_BACK,
+    PARKS,
     AwaitedCall,
     BlockingCall,
     Fate,
@@ -65,7 +67,6 @@ from concoord_ray.rsm.command import (
     Hold,
     Keep,
     Keeping,
-    MethodFlag,
     NotLeader,
     Read,
     Reply,
@@ -94,7 +95,7 @@ _FAST_BYTES = 64 << 10
 _FAST_AFTER_CALLS = 3
 _FAST_AGAIN_S = 1.0
 #: A burst of calls leaves in parts of this many, so that the leader works on one while the next is made.
-_STEPS_AT_ONCE = 128
+_BURST_CALLS = 128
 _SLOW = "Somebody leads it, and does not answer: concoord.status() says what the replicas execute. Retry later."
 
 
@@ -356,7 +357,7 @@ class Client:
         Overloaded if that takes too long, and at once on an event loop, or for a call that may park.
         """
         size_bytes = len(command.args) if isinstance(command, Call) else 0
-        may_park = bool(flags and flags & MethodFlag.PARKS)
+        may_park = bool(flags & PARKS)
         window, began_s = self.windows.of(may_park=may_park), time.monotonic()
         while window.is_full:
             if may_park or asyncio._get_running_loop() is not None or not self._may_retry(began_s, timeout_s):
@@ -430,7 +431,7 @@ class Client:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
         began_s = time.monotonic()
         size_bytes = len(command.args) if isinstance(command, Call) else 0
-        window = self.windows.of(may_park=bool(flags and flags & MethodFlag.PARKS))
+        window = self.windows.parking if flags & PARKS else self.windows.plain
         window.enter(size_bytes)
         try:
             while True:
@@ -490,7 +491,7 @@ class Client:
 
         Not while the loop makes calls that nobody waits for: this one could overtake those that its thread has made.
         """
-        if not self.windows.is_empty or (timeout_s is not None and timeout_s < PATIENCE_S):
+        if self.windows.plain.calls or self.windows.parking.calls or (timeout_s is not None and timeout_s < PATIENCE_S):
             return False
         try:
             path = self._fast_paths.pop()  # If an interrupt comes in between, it is closed with its last reference.
@@ -630,29 +631,29 @@ class Client:
 
     def keep(self, command: Keep) -> BlockingCall:
         """Tell the ensemble what this process does with objects that it holds. The call ends when that is confirmed."""
-        call = BlockingCall(command, readonly=False, flags=MethodFlag.GIVES_BACK)
+        call = BlockingCall(command, readonly=False, flags=GIVES_BACK)
         self._hand_over(self._caller.keep, call)
         return call
 
     def has_room(self, flags: int) -> bool:
         """Return whether a call may be awaited without a ``turn``."""
-        return not flags and not self.windows.plain.is_full
+        return not flags & PARKS and not self.windows.plain.is_full
 
     async def turn(self, flags: int) -> None:
         """Wait until another call may be awaited. For a call that may park, raise Overloaded instead of waiting.
 
         A caller that then makes no call must ``pass_turn``. Release calls need no turn.
         """
-        if flags and flags & MethodFlag.GIVES_BACK:
+        if flags & GIVES_BACK:
             return
-        if flags and flags & MethodFlag.PARKS:
+        if flags & PARKS:
             self.windows.check(may_park=True)
         else:
             await self.windows.plain.turn()
 
     def pass_turn(self, flags: int) -> None:
         """Pass an unused turn to the next waiter."""
-        self.windows.of(may_park=bool(flags & MethodFlag.PARKS)).pass_turn()
+        self.windows.of(may_park=bool(flags & PARKS)).pass_turn()
 
     def number(self, command: Command, readonly: bool, task: str = "", timeout_s: float | None = None) -> Entry:
         """Number a command that goes through a gateway, after waiting for the session to be open.
@@ -749,6 +750,8 @@ class Client:
                 raise self._closed()
             raise self._caller.gone_error(may_have_run=True) if self.is_gone else cut_off(self.boot.name)
         self._hand_over(self._caller.begin, call)
+        if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
+            time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
 
     def _check_open(self) -> None:
         if self.is_closed:
@@ -780,14 +783,10 @@ class Client:
         self._caller.node.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
-        inbox, taken = self._inbox, 0
+        inbox = self._inbox
         while inbox:
             step, argument = inbox.popleft()
             step(argument)
-            taken += 1
-            if taken % _STEPS_AT_ONCE == 0:
-                self._caller.perform()
-                self._coalescer.flush()
         self._caller.perform()
 
     def _look_around(self) -> None:
@@ -805,9 +804,7 @@ class Client:
         if let_go:  # After all calls that were made with them.
             self._kept.difference_update(let_go)
             holds = tuple(watch.hold for watch in let_go)
-            self._caller.keep(
-                PendingCall(Keep(OWN, Keeping.LETS_GO, holds), readonly=False, flags=MethodFlag.GIVES_BACK)
-            )
+            self._caller.keep(PendingCall(Keep(OWN, Keeping.LETS_GO, holds), readonly=False, flags=GIVES_BACK))
 
     def _end_unheard(self) -> None:
         """Fail calls that were handed over after the loop had ended.

@@ -573,10 +573,7 @@ class ClientSession:
 
     def acknowledge(self, seq: int, now_s: float) -> None:
         """Record that the process has the reply to ``seq``, or has given the call up for good."""
-        self._add(seq, seq, now_s)
-
-    def _add(self, first: int, last: int, now_s: float) -> None:
-        self._unacknowledged.append((first, last))
+        self._unacknowledged.append((seq, seq))
         if self._acknowledge_at_s is None:
             self._acknowledge_at_s = now_s + ACKNOWLEDGE_INTERVAL_S
 
@@ -594,8 +591,9 @@ class ClientSession:
         if self.id is None or self._requests.leader is None:
             return
         for acks in self._requests.take_unheard(self.id):
-            for first, last in acks:
-                self._add(first, last, now_s)
+            self._unacknowledged.extend(acks)
+            if self._acknowledge_at_s is None:
+                self._acknowledge_at_s = now_s + ACKNOWLEDGE_INTERVAL_S
         if now_s >= self._keep_alive_at_s:
             self._keep_alive_at_s = now_s + self._keep_alive_interval_s
             self._requests.outbox.append((self._requests.leader, KeepAlive(self.id, int(now_s * 1e9))))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import warnings
@@ -166,9 +167,8 @@ _LOG_TIMEOUT_S = 5.0
 #: A member that has left ends its own process after this time, if nobody has killed it by then.
 _KILLED_WITHIN_S = 10.0
 
-#: Interval of checks whether the first view is decided, and the same while Ray's GCS is away.
-_VIEW_POLL_S = 0.05
-_GCS_RETRY_S = 0.5
+#: Interval of checks whether the first view is decided, in case that nobody announces it.
+_VIEW_POLL_S = 0.5
 
 
 class RayDiscovery:
@@ -176,6 +176,8 @@ class RayDiscovery:
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan(boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id)
+        #: Set when the first view is worth looking for at once.
+        self.view_announced = asyncio.Event()
 
     async def view(self) -> View:
         """See ``Discovery``."""
@@ -184,11 +186,12 @@ class RayDiscovery:
                 view = await asyncio.to_thread(records.find_valid_view, self._plan)
             except Exception as error:  # Whatever Ray raises while its GCS is away.
                 logger.warning("cannot ask Ray for the first view (%s); trying again", error)
-                await asyncio.sleep(_GCS_RETRY_S)
-                continue
+                view = None
             if view is not None:
                 return view
-            await asyncio.sleep(_VIEW_POLL_S)
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self.view_announced.wait(), _VIEW_POLL_S)
+            self.view_announced.clear()
 
     async def registries(self) -> dict[int, tuple[Address, int]]:
         """See ``Discovery``."""
@@ -250,6 +253,7 @@ class RoleActor:
     """
 
     async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]  # Ray awaits it, on the actor's loop.
+        gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
         self._log = ProcessLog(
@@ -265,6 +269,7 @@ class RoleActor:
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
+        self._discovery = RayDiscovery(decoded)
         self._has_started = asyncio.Event()
         self._fault = ""
         if not await self._start(decoded, place):
@@ -272,7 +277,7 @@ class RoleActor:
 
     async def _start(self, boot: Boot, place: HostInfo) -> bool:
         try:
-            role = resolve_name(_ROLES[boot.role])(boot, place, RayDiscovery(boot))
+            role = resolve_name(_ROLES[boot.role])(boot, place, self._discovery)
             await role.start()
         except Exception as error:
             is_known = str(error) == self._fault
@@ -311,6 +316,10 @@ class RoleActor:
     async def log_to(self, where: str, level: str = "INFO") -> None:
         """Also send this process's log to a ``logs.LogReceiver``, until that is gone. Safe to repeat."""
         self._log.send_to(where, level)
+
+    async def announce_view(self) -> None:
+        """Look for the first view now, since it has been decided."""
+        self._discovery.view_announced.set()
 
     async def stop(self) -> None:
         """Leave the ensemble for good: stop all communication, though the process takes a while to end.
@@ -384,6 +393,21 @@ def create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, bundl
         actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)))
 
 
+def announce_view(plan: Plan, members: Sequence[Key]) -> None:
+    """Tell members that the first view is decided. One that misses this finds out by itself, a little later."""
+    _call_all(plan, members, "announce_view", DESCRIBE_TIMEOUT_S)
+
+
+def _call_all(plan: Plan, members: Sequence[Key], method: str, timeout_s: float) -> None:
+    """Call a method of those members that exist, and wait for them for a while."""
+    refs = []
+    for member in members:
+        with contextlib.suppress(ValueError):  # It is gone.
+            refs.append(getattr(ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE), method).remote())
+    if refs:
+        ray.wait(refs, num_returns=len(refs), timeout=timeout_s)
+
+
 def kill(actor_name: str) -> None:
     """Kill an actor for good, if it exists."""
     with contextlib.suppress(ValueError):  # It is gone.
@@ -396,15 +420,9 @@ def stop(plan: Plan, members: Sequence[Key]) -> None:
     They leave before they are killed: a process that is ending still answers, and could be taken into a view that it is
     missing from at once.
     """
-    names = [plan.actor_name(role, index) for role, index in members]
-    leaving = []
-    for name in names:
-        with contextlib.suppress(ValueError):  # It is gone.
-            leaving.append(ray.get_actor(name, namespace=NAMESPACE).stop.remote())
-    if leaving:
-        ray.wait(leaving, num_returns=len(leaving), timeout=CLOSE_TIMEOUT_S)
-    for name in names:
-        kill(name)
+    _call_all(plan, members, "stop", CLOSE_TIMEOUT_S)
+    for member in members:
+        kill(plan.actor_name(*member))
 
 
 def send_log(plan: Plan, member: Key, receivers: Sequence[str], level: str) -> None:

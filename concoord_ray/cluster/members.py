@@ -82,7 +82,8 @@ def start_members(plan: Plan, size: Size, nodes: Mapping[int, str], until_s: flo
                 logger.warning(text, index, plan.name, node, wanted)
         bundles.append((group, 0))
     members = actors.members_of(plan, size)
-    for role, index in members:
+    # All others look for the registries, and replicas take longer to start than acceptors.
+    for role, index in reversed(members):
         actors.create_role(plan, role, index, *bundles[index])
     return members
 
@@ -131,6 +132,7 @@ def _build(plan: Plan, until_s: float, nodes: Mapping[int, str], seed: bytes) ->
             actors.seed(plan, size, seed, max(1.0, until_s - time.monotonic()))
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
         view = records.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
+        actors.announce_view(plan, members)
     if seed and view.first_slot != first_slot:
         raise ConfigurationError(
             f"The ensemble {plan.name!r} was begun by somebody else, at slot {view.first_slot}, not {first_slot}. Look "

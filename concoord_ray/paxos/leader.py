@@ -116,8 +116,10 @@ class Leader:
         return self._scout is not None and not self.is_leading
 
     def has_window(self, slots: int) -> bool:
-        """Return whether a value may be proposed, and fewer than so many slots are in flight."""
-        return self.may_propose and len(self._commanders) + len(self._adopted) < slots
+        """Return whether it ``may_propose``, and fewer than so many slots are in flight."""
+        if self.is_held or self.stop_slot is not None:
+            return False
+        return self.is_leading and len(self._commanders) + len(self._adopted) < slots
 
     def scout(self, ballot: Ballot, from_slot: int, now_s: float) -> None:
         """Begin phase 1 of a fresh ballot, from the learner's first unknown slot on."""

@@ -114,7 +114,7 @@ def following_view(value: bytes) -> View | None:
         raise ProtocolViolation(f"a stop-sign of {len(value)} bytes cannot be decoded: {error}") from error
 
 
-class Ballot(NamedTuple):
+class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """The totally ordered name of one leadership: compared by round, then replica index, then incarnation.
 
     It is the ballot of *Paxos Made Moderately Complex* (section 2.2), and has the leader's incarnation too (Rule P1).

@@ -407,15 +407,14 @@ class Replica:
     # Leading.
 
     def _receive_p2b(self, source: Member, message: P2b, now_s: float) -> None:
-        if message.promised > self.leader.ballot:
-            self._preempted(message.promised, now_s)
-            return
         decided = self.leader.receive_p2b(source, message)
         if decided is not None:
             self.leader.advance(now_s)
             ready = self.learner.learn(decided.slot, decided.value, is_final=False)
-            self._log_repair.gathered.extend(ready)
+            self._log_repair.gathered += ready
             self._hand_on(ready, now_s)
+        elif message.promised > self.leader.ballot:
+            self._preempted(message.promised, now_s)
 
     def _lead(self, now_s: float) -> None:
         if not self.has_quorum(now_s):
@@ -478,7 +477,7 @@ class Replica:
     def _hand_on(self, ready: list[Decided], now_s: float) -> None:
         """Execute what the learner has in order, and enter the next view after each stop-sign."""
         while ready:
-            self.outputs.decisions.extend(ready)
+            self.outputs.decisions += ready
             following = following_view(ready[-1].value)
             if following is None:
                 return

@@ -331,14 +331,15 @@ class Node:
         """
         while True:
             self.tell_registries()
-            silent_since_s = time.monotonic() - SILENT_AFTER_S
+            began_s = time.monotonic()
+            silent_since_s = began_s - SILENT_AFTER_S
             heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
             if set(range(self.boot.config.registries)) - own - heard:
                 await self._look_for_registries(own)
                 if self._place is None:
                     self._ask_replicas()
-            await asyncio.sleep(_REPORT_INTERVAL_S)
+            await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
 
     def _ask_replicas(self) -> None:
         """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""

@@ -381,7 +381,11 @@ class ObjectTable:
     def kinds_of(self, entries: Iterable[Entry]) -> set[Kind]:
         """Return which user code these entries would run. Commands that cannot be decoded are left out."""
         kinds: set[Kind] = set()
+        last = b""
         for entry in entries:
+            if entry.command == last:  # Bursts repeat their calls.
+                continue
+            last = entry.command
             try:
                 command = decode_command(entry.command)
             except (ValueError, RecursionError):

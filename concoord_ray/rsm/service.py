@@ -265,10 +265,9 @@ class Readings:
 
     def applied(self, next_slot: int) -> None:
         """Let reads run that waited for the time in a slot below this one."""
-        if self.early:
-            self._turn.extend(reading for reading in self.early if reading.since_slot < next_slot)
-            self.early = [reading for reading in self.early if reading.since_slot >= next_slot]
-            self._is_stuck = False
+        self._turn.extend(reading for reading in self.early if reading.since_slot < next_slot)
+        self.early = [reading for reading in self.early if reading.since_slot >= next_slot]
+        self._is_stuck = False
 
     def room(self) -> None:
         """Record that some client has room for results again."""
@@ -464,18 +463,20 @@ class Service:
         self.applied_slot = self.replica.truncation.applied_slot = applied.next_slot
         if applied.time_ns > self._now_ns(now_s):
             self._time_ns, self._time_at_s = applied.time_ns, now_s
-        self.readings.applied(applied.next_slot)
+        if self.readings.early:
+            self.readings.applied(applied.next_slot)
         self._next_deadline_ns = applied.next_deadline_ns
         self._backlog.applied(applied.next_slot)
         self._overfull = applied.crowded
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
-        for session, ttl_ns in applied.opened:
-            self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
-        for session in applied.ended:
-            self._leases.pop(session, None)
-        for checkpoint in applied.checkpoints:
-            self.state.reached(checkpoint, now_s)
+        if applied.opened or applied.ended or applied.checkpoints:
+            for session, ttl_ns in applied.opened:
+                self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
+            for session in applied.ended:
+                self._leases.pop(session, None)
+            for checkpoint in applied.checkpoints:
+                self.state.reached(checkpoint, now_s)
         if not self.replica.leader.is_leading:  # First, so that a leader found to have diverged sends no replies.
             self._notice_leadership(now_s)
         for reply in applied.replies:

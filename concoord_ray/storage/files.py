@@ -31,12 +31,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError, StorageFailed
-from concoord_ray.rsm.codec import ChunkedBytes
+
+if TYPE_CHECKING:
+    from concoord_ray.rsm.codec import ChunkedBytes
 
 logger = logging.getLogger(__name__)
 
@@ -275,7 +277,7 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 
     Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
     """
-    pieces = ChunkedBytes.of(data).pieces
+    pieces = [data] if isinstance(data, bytes) else data.pieces
     digest = _digest(pieces, _DIGEST_BYTES)
     encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), digest))
     preamble = _PREAMBLE.pack(_MAGIC, FILE_FORMAT, len(encoded))

@@ -25,7 +25,7 @@ import ray
 
 import concoord_ray as concoord
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
-from tests.bench.others import others
+from tests.bench.others import Etcd, others
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
 _PROCESSES = 8
@@ -137,6 +137,9 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
             mine, *theirs = samples
             best = min(theirs, key=lambda each: samples[each].quantile(0.5), default=mine)
             found += rows(samples, best, {mine: target})
+        for etcd in (each for each in systems if isinstance(each, Etcd)):
+            bare = {"lock": take, "bare put and delete of etcd": etcd.bare_lock}
+            found += rows(latencies(bare, rounds=rounds, calls_per_round=200), "bare put and delete of etcd", {})
         for row in found:
             row.measure += f", {kind}"
         return found
@@ -279,7 +282,7 @@ def main() -> None:
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):
                 found += _next_to_others(rounds, disk, is_durable=True)
-            found += _starts(3)
+            found += _starts(rounds)
     finally:
         ray.shutdown()
         shutil.rmtree(data, ignore_errors=True)
@@ -293,9 +296,9 @@ def main() -> None:
 
 
 def _print(found: list[Row]) -> None:
-    print(f"{'':38} {'p50':>10} {'p99':>10} {'calls/s':>9}  ratio (lowest to highest), target")
+    print(f"{'':42} {'p50':>10} {'p99':>10} {'calls/s':>9}  ratio (lowest to highest), target")
     for row in found:
-        print(f"{row.measure:38} {row.p50_us:7.0f} us {row.p99_us:7.0f} us {row.per_s:9.0f}  ", end="")
+        print(f"{row.measure:42} {row.p50_us:7.0f} us {row.p99_us:7.0f} us {row.per_s:9.0f}  ", end="")
         if row.measure.startswith(row.counterpart):
             print("1")
             continue

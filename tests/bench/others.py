@@ -47,7 +47,7 @@ class Other:
 
 
 class Etcd(Other):
-    """etcd, by aetcd. Its lock is a key with one lease, written if it is absent, and deleted."""
+    """etcd, by aetcd and its own recipe for locks, connected to the member that leads."""
 
     def __init__(self, directory: Path, *, is_durable: bool) -> None:
         super().__init__("etcd")
@@ -66,12 +66,15 @@ class Etcd(Other):
         self._loop = asyncio.new_event_loop()
 
         async def connect() -> Any:
-            client = aetcd.Client("127.0.0.1", ports[_NODES])
+            async with aetcd.Client("127.0.0.1", ports[_NODES]) as first:
+                leader = (await first.status()).leader
+            client = aetcd.Client("127.0.0.1", ports[_NODES + peers.index(leader.peer_urls[0])])
             await client.put(b"value", b"0")
             return client
 
         self._client = _when_it_works(lambda: self._loop.run_until_complete(connect()))
         self._lease = self._loop.run_until_complete(self._client.lease(600))
+        self._recipe = self._client.lock(b"recipe", ttl=600)
 
     def write(self) -> None:
         """See ``Other``."""
@@ -82,6 +85,14 @@ class Etcd(Other):
         self._loop.run_until_complete(self._lock())
 
     async def _lock(self) -> None:
+        if not (await self._recipe.acquire() and await self._recipe.release()):
+            raise RuntimeError("somebody else has the lock")
+
+    def bare_lock(self) -> None:
+        """Do the least that a lock can: write a key if it is absent, with a lease made beforehand, and delete it."""
+        self._loop.run_until_complete(self._bare_lock())
+
+    async def _bare_lock(self) -> None:
         client, transactions = self._client, self._client.transactions
         taken, _ = await client.transaction(
             compare=[transactions.create(b"lock") == 0],

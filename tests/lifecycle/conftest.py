@@ -140,6 +140,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "describe", it.describe)
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
     monkeypatch.setattr(actors, "seed", it.seed)
+    monkeypatch.setattr(actors, "announce_view", lambda *_: None)
     monkeypatch.setattr(actors, "kill", it.running.discard)
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
