@@ -129,7 +129,7 @@ def test_exchange_returns_busy_and_raises_if_the_replica_does_not_lead(answer: S
     """A replica that has lost its leadership may have proposed the entry, which a later leader then executes."""
     here, there = socket.socketpair()
     path = FastPath.__new__(FastPath)
-    path._sock, path._feed = here, FrameParser(1 << 20).feed
+    path._sock, path._parser = here, FrameParser(1 << 20)
     with here, there:
         earlier = frame(encode(Leading())) + frame(encode(Busy(5, 6)))
         there.sendall(earlier + frame(encode(answer)))

@@ -447,23 +447,19 @@ class Waker:
     """Resolves futures of one event loop from other threads, with one wake-up for all that come together."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = weakref.ref(loop)
+        self.loop = weakref.ref(loop)
         self._futures: deque[asyncio.Future[None]] = deque()
         self._is_awake = False
 
     def wake(self, future: asyncio.Future[None]) -> None:
         """Resolve a future in a later turn of its loop."""
         self._futures.append(future)
-        if not self._is_awake and (loop := self._loop()) is not None:
+        if not self._is_awake and (loop := self.loop()) is not None:
             self._is_awake = True
             try:
                 loop.call_soon_threadsafe(self._resolve)
             except RuntimeError:  # The loop is closed: nobody waits.
                 self._futures.clear()
-
-    def is_of(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return whether its futures are of this loop."""
-        return self._loop() is loop
 
     def _resolve(self) -> None:
         self._is_awake = False
@@ -478,8 +474,7 @@ class _Thread(threading.local):
     name = ""
     #: The last results of ``waker_of`` and ``_name_of``, which the next call most often asks for again.
     waker: Waker | None = None
-    task: weakref.ref[asyncio.Task[object]] | None = None
-    task_name = ""
+    named_task: tuple[weakref.ref[asyncio.Task[object]], str] | None = None
 
 
 _thread = _Thread()
@@ -489,7 +484,7 @@ _wakers: WeakKeyDictionary[asyncio.AbstractEventLoop, Waker] = WeakKeyDictionary
 def waker_of(loop: asyncio.AbstractEventLoop) -> Waker:
     """Return the waker that all futures of an event loop share."""
     waker = _thread.waker
-    if waker is None or not waker.is_of(loop):
+    if waker is None or waker.loop() is not loop:
         waker = _thread.waker = _wakers.get(loop) or _wakers.setdefault(loop, Waker(loop))
     return waker
 
@@ -518,14 +513,13 @@ def is_task_running(name: str) -> bool:
 
 
 def _name_of(task: asyncio.Task[object], thread: str) -> str:
-    if _thread.task is None or _thread.task() is not task:
+    named = _thread.named_task
+    if named is None or named[0]() is not task:
         number = _tasks.get(task)
         if number is None:
             number = _tasks[task] = next(_serials)
-        _thread.task = None  # An interrupt must not leave the name of one task with another.
-        _thread.task_name = f"{thread}/{number}"
-        _thread.task = weakref.ref(task)
-    return _thread.task_name
+        named = _thread.named_task = weakref.ref(task), f"{thread}/{number}"
+    return named[1]
 
 
 def current_owner() -> str:

@@ -139,7 +139,7 @@ class FastPath:
         """Connect. Raises OSError, or ConcoordError if the handshake fails."""
         self.leader = leader
         self._late_at_s = math.inf
-        self._feed = FrameParser(config.max_frame_bytes).feed
+        self._parser = FrameParser(config.max_frame_bytes)
         self._sock = socket.create_connection(address, timeout=HANDSHAKE_TIMEOUT_S)
         try:
             notice_death(self._sock, PEER_TIMEOUT_S)
@@ -201,7 +201,7 @@ class FastPath:
         data = self._sock.recv(_READ_BYTES)
         if not data:
             raise ConnectionResetError("the replica has closed the connection")
-        return self._feed(data)
+        return self._parser.feed(data)
 
     def descriptor(self) -> int:
         """Return the file descriptor of the socket, -1 once it is closed."""

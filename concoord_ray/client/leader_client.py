@@ -95,9 +95,10 @@ class LeaderClient:
         requests = self.requests
         while requests.outbox or requests.endings:
             outbox, requests.outbox = requests.outbox, []
-            for index, message in outbox:
+            for each in outbox:
+                index, message = each
                 if type(message) not in URGENT:
-                    self._held.append((index, message))
+                    self._held.append(each)
                 elif (replica := self._replicas.get(index)) is not None:
                     self.node.send(replica, message)
             self._send_held()

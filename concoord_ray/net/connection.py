@@ -1,8 +1,9 @@
 """One connection: its handshake, then frames in both directions, with coalesced writes and a bounded send queue.
 
 One read is one ``Handler.received`` with every payload that it completed. All that is sent in one turn of the event
-loop is one ``transport.write``. Large payloads leave in pieces, so that small ``urgent`` frames can overtake them: else
-50 MB on their way to a peer would look like the death of the sender, and its successor would send them again.
+loop is one ``transport.write``; a lone frame may skip the queue (``send_now``). Large payloads leave in pieces, so that
+small ``urgent`` frames can overtake them: else 50 MB on their way to a peer would look like the death of the sender,
+and its successor would send them again.
 
 Invariants:
 
@@ -286,8 +287,8 @@ class Connection(asyncio.Protocol):
     """A connection to an authenticated peer. Made by listeners and dialers, used by handlers."""
 
     __slots__ = (
-        "_close_timer", "_closing", "_coalescer", "_error", "_feed", "_gone", "_handler", "_loop",
-        "_max_frame_bytes", "_outgoing", "_queue_limit_bytes", "_queued_bytes", "_reading_paused", "_received",
+        "_close_timer", "_closing", "_coalescer", "_error", "_gone", "_handler", "_loop",
+        "_max_frame_bytes", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes", "_reading_paused",
         "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_whole_bytes", "_writing_paused",
         "_written_bytes", "dialed", "dropped", "peer",
     )  # fmt: skip
@@ -308,9 +309,8 @@ class Connection(asyncio.Protocol):
         self._transport = transport
         self._handler = handler
         self._gone = gone
-        self._received = handler.received
         self._loop = asyncio.get_running_loop()
-        self._feed = FrameParser(max_frame_bytes).feed
+        self._parser = FrameParser(max_frame_bytes)
         self._max_frame_bytes = max_frame_bytes
         self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that leaves in one piece.
         # The send queue: lengths and payloads (or pieces), alternating; urgent ones, which go first; and the sizes.
@@ -403,7 +403,8 @@ class Connection(asyncio.Protocol):
             self._urgent += (pack_length(length), payload)
             self._urgent_bytes += length + HEADER_BYTES
         else:
-            self._outgoing += (pack_length(length), payload)
+            self._outgoing.append(pack_length(length))
+            self._outgoing.append(payload)
         self._queued_bytes += length + HEADER_BYTES
         if not self._waiting:
             self._waiting = True
@@ -460,7 +461,7 @@ class Connection(asyncio.Protocol):
         if self._closing:
             return
         try:
-            payloads = self._feed(data)
+            payloads = self._parser.feed(data)
         except ProtocolViolation as error:
             logger.warning("%r: %s", self, error)
             self._cut(error)
@@ -470,7 +471,7 @@ class Connection(asyncio.Protocol):
         coalescer = self._coalescer
         was_armed, coalescer.armed = coalescer.armed, True
         try:
-            self._received(self, payloads)
+            self._handler.received(self, payloads)
         except Exception as error:
             self._handler_failed("received", error)
         finally:

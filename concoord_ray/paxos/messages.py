@@ -72,7 +72,7 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
 
 
-class Thrift(NamedTuple):
+class Thrift(msgspec.Struct, frozen=True):
     """The acceptors to ask first, at least a majority, and those to ask only if one of these is late.
 
     This is the thrifty mode of *There Is More Consensus in Egalitarian Parliaments* (Moraru et al., 2013).

@@ -477,7 +477,7 @@ class Replica:
     def _hand_on(self, ready: list[Decided], now_s: float) -> None:
         """Execute what the learner has in order, and enter the next view after each stop-sign."""
         while ready:
-            self.outputs.decisions += ready
+            self.outputs.decisions.extend(ready)
             following = following_view(ready[-1].value)
             if following is None:
                 return

@@ -276,10 +276,26 @@ class Node:
 
     def link_received(self, member: Member, payloads: list[bytes]) -> None:
         """See ``LinksOwner``. A payload that cannot be decoded is dropped."""
-        if self.fail_stop.is_half_way:  # ``FailStop.step``, written out: this runs for every message.
+        if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
             return
+        if member.role is _REGISTRY:
+            self._heard_at_s[member] = time.monotonic()
+        messages: list[WireMessage] = []
         try:
-            self._received(member, payloads)
+            for payload in payloads:
+                try:
+                    message = decode(payload)
+                except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
+                    logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
+                    continue
+                if type(message) is Directory:
+                    self.learn(member, message)
+                elif type(message) is AskDirectory:
+                    self.send(member, self.directory)
+                else:
+                    messages.append(message)
+            if messages:
+                self._owner.receive(member, messages)
         except Exception as error:
             self.fail_stop.step_failed(error)
 
@@ -297,25 +313,6 @@ class Node:
             self._heard_at_s[member] = time.monotonic()
             self.tell_registries()
         self._owner.connected(member)
-
-    def _received(self, member: Member, payloads: list[bytes]) -> None:
-        messages: list[WireMessage] = []
-        if member.role is _REGISTRY:
-            self._heard_at_s[member] = time.monotonic()
-        for payload in payloads:
-            try:
-                message = decode(payload)
-            except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
-                logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
-                continue
-            if type(message) is Directory:
-                self.learn(member, message)
-            elif type(message) is AskDirectory:
-                self.send(member, self.directory)
-            else:
-                messages.append(message)
-        if messages:
-            self._owner.receive(member, messages)
 
     def _closed(self, member: Member) -> None:
         if member.role is Role.REGISTRY and not self.links.is_linked(member):

@@ -189,7 +189,8 @@ class Calls:
         applied, self._applied = self._applied, Applied()
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
         applied.next_deadline_ns = self._timers.next_deadline_ns()
-        applied.size, applied.resized_slot = self.size, self.resized_slot
+        if self.size is not None:
+            applied.size, applied.resized_slot = self.size, self.resized_slot
         if self._kept_bytes >= self._few_bytes:
             applied.crowded = self._crowded()
         return applied

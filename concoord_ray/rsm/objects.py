@@ -242,6 +242,8 @@ class ObjectTable:
 
     def result(self, object_id: int, result: Any) -> Answer:
         """Return the result of an object's method as an answer; replicated objects in it become handles."""
+        if result is None or result is True:
+            return _TRUE if result else _NONE
         record = None if type(result) in PLAIN_TYPES else self._objects.get(object_id)
         return value(result) if record is None else value(result, self._reachable(record, ()))
 
@@ -465,10 +467,6 @@ def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ..
 
 def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
     """Return a result as an answer: a TypeError if it cannot be pickled. ``objects`` are as for ``codec.encode``."""
-    if result is None:
-        return _NONE
-    if result is True:
-        return _TRUE
     if type(result) in PLAIN_TYPES:
         try:
             return Answer(PLAIN, encode_plain(result))

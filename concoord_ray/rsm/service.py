@@ -83,7 +83,7 @@ class Backlog:
     """
 
     def __init__(self, config: Config) -> None:
-        self._config = config
+        self._max_taken, self._max_taken_bytes = config.max_queued_commands, config.max_queued_bytes
         self._limit_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
         #: The entries that wait to be proposed, and their size.
         self.waiting: list[Entry] = []
@@ -95,8 +95,7 @@ class Backlog:
 
     def is_full(self) -> bool:
         """Return whether clients' commands must be refused for now."""
-        config = self._config
-        return self._taken >= config.max_queued_commands or self._taken_bytes >= config.max_queued_bytes
+        return self._taken >= self._max_taken or self._taken_bytes >= self._max_taken_bytes
 
     def take(self, entry: Entry, size_bytes: int) -> None:
         """Add an entry of this ``size_of``. The ensemble's own are added even if the backlog is full."""

@@ -1,6 +1,6 @@
 """``make bench``: what calls, locks, a start and a failover cost, next to bare Ray actors, etcd and ZooKeeper.
 
-Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
+Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some two minutes, and
 means little while the machine does anything else.
 """
 
@@ -30,6 +30,7 @@ from tests.bench.others import Etcd, others
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
 _PROCESSES = 8
 _BARE = "async Ray actor"
+_BARE_LOCK = "bare put and delete of etcd"
 
 
 class BareSync:
@@ -102,7 +103,7 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
     }
     together: dict[str, Samples] = {}
     for clients in (1, 10, 100, 1000):
-        together = throughputs(bursts, rounds=rounds, calls=clients)
+        together = throughputs(bursts, rounds=3 * rounds, calls=clients)
         for name, samples in together.items():
             by_clients.setdefault(name, {})[clients] = 1 / samples.quantile(0.5)
     loop.close()
@@ -131,15 +132,15 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
             locks[f"lock of {each.name}"] = each.lock
             writes[f"write of {each.name}"] = each.write
         kind = "with storage" if is_durable else "in memory"
-        found: list[Row] = []
-        for calls, target in ((locks, 0.5 if is_durable else 0.2), (writes, 0.6 if is_durable else 0.0)):
-            samples = latencies(calls, rounds=rounds, calls_per_round=200)
-            mine, *theirs = samples
-            best = min(theirs, key=lambda each: samples[each].quantile(0.5), default=mine)
-            found += rows(samples, best, {mine: target})
-        for etcd in (each for each in systems if isinstance(each, Etcd)):
-            bare = {"lock": take, "bare put and delete of etcd": etcd.bare_lock}
-            found += rows(latencies(bare, rounds=rounds, calls_per_round=200), "bare put and delete of etcd", {})
+        bare = {_BARE_LOCK: systems[0].bare_lock} if systems and isinstance(systems[0], Etcd) else {}
+        samples = latencies(locks | bare, rounds=rounds, calls_per_round=200)
+        best = min(locks.keys() - {"lock"}, key=lambda each: samples[each].quantile(0.5), default="lock")
+        found = rows({each: samples[each] for each in locks}, best, {"lock": 0.5 if is_durable else 0.2})
+        if bare:
+            found += rows({"the same lock": samples["lock"], _BARE_LOCK: samples[_BARE_LOCK]}, _BARE_LOCK, {})
+        samples = latencies(writes, rounds=rounds, calls_per_round=200)
+        counterpart = f"write of {systems[0].name}" if systems else "direct call"
+        found += rows(samples, counterpart, {"direct call": 0.6 if is_durable else 0.0})
         for row in found:
             row.measure += f", {kind}"
         return found
