@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from concoord_ray import handle
+from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import PATIENCE_S, FastPath
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.handle import Handle
@@ -79,6 +80,54 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     executor = here.roles[Role.REPLICA, 0]._apply_thread._executor
     (session,) = executor._sessions.values()
     assert len(session.answers) < 5
+
+
+def test_the_next_call_acknowledges_a_grant(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.client.client.PATIENCE_S", 0.99)  # A late call would leave the fast path.
+    fast_path(here)
+    permits = here.create(Semaphore, 100).object_id
+    with loop_held(here):
+        for _ in range(20):
+            here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
+        (session,) = here.roles[Role.REPLICA, 0]._apply_thread._executor._sessions.values()
+        assert len(session.answers) < 5
+
+
+def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
+    here: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The interrupt comes when the result is taken, and the loop hears of it only after the next call."""
+
+    def interrupted(call: PendingCall) -> None:
+        call.result()
+        raise KeyboardInterrupt
+
+    fast_path(here)
+    lock, counter = here.create(Lock).object_id, here.create(Counter).object_id
+    with loop_held(here):
+        with monkeypatch.context() as patched:
+            patched.setattr(here.client, "result", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
+        here.client.call(calling(counter, "increment"))
+    assert here.client.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
+
+
+@contextlib.contextmanager
+def loop_held(here: Members) -> Iterator[None]:
+    """Keep the client's loop from running; for two seconds at most, since a call that is late needs it."""
+    is_held, may_go_on = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        is_held.set()
+        may_go_on.wait(2.0)
+
+    here.client._loop.call_soon_threadsafe(hold)
+    assert is_held.wait(TEST_PATIENCE_S)
+    try:
+        yield
+    finally:
+        may_go_on.set()
 
 
 def test_a_blocking_call_does_not_overtake_submitted_ones(here: Members) -> None:

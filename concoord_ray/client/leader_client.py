@@ -111,11 +111,11 @@ class LeaderClient:
 
         Messages for an earlier leader are dropped, since the request sender has sent them again to the present one.
         """
-        held, links = self._held, self.node.links
+        held, links, leader = self._held, self.node.links, self.requests.leader
+        replica = None if leader is None else self._replicas.get(leader)
         while held:
             index, message = held[0]
-            replica = self._replicas.get(index) if index == self.requests.leader else None
-            if replica is not None:
+            if replica is not None and index == leader:
                 if not links.has_room(replica):
                     links.when_room(replica, self._send_held)
                     return

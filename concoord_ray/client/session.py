@@ -559,11 +559,12 @@ class ClientSession:
             taken.append(self._unacknowledged.popleft())
             if not self._unacknowledged:
                 return (taken[0],)
-            ranges = Intervals()
             with contextlib.suppress(IndexError):
                 while True:
-                    ranges.add(*taken[-1])
                     taken.append(self._unacknowledged.popleft())
+            ranges = Intervals()
+            for first, last in taken:
+                ranges.add(first, last)
             return ranges.ranges()
         except IndexError:  # Another thread was faster.
             return ()

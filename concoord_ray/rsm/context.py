@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
@@ -49,7 +50,7 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
         return not self == other
 
     def __hash__(self) -> int:
-        return hash((self.session, self.name))
+        return zlib.crc32(self.name.encode(), self.session)  # The same in every process.
 
     @property
     def scope(self) -> Scope:

@@ -371,7 +371,7 @@ class ReplyDigests:
         """Add a reply: what ``reply_digest`` returned."""
         running = self._running
         kind = class_name, method
-        if kind not in running and len(running) >= self._limit:
+        if len(running) >= self._limit and kind not in running:
             kind = "", ""
         running[kind] = zlib.crc32(reply, running.get(kind, 0))
 

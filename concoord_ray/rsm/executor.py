@@ -69,7 +69,7 @@ from concoord_ray.rsm.context import CallContext, Owner, Scope, entered, even_st
 from concoord_ray.rsm.digest import DigestReport, ObjectDigest, ReplyDigests, digest, in_turn, reply_digest
 from concoord_ray.rsm.inspection import SessionUses, Uses, uses
 from concoord_ray.rsm.objects import Kind, ObjectTable, no_such, raised, refuse, run, value
-from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Keepers, Session, candidates
+from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Keepers, Session, candidates, new_answer
 from concoord_ray.rsm.wait_queue import PARKED, Alarm, Primitive, ReadOnlyEffects, Timers, Waiter, has_run
 
 # Answers to withdrawn calls.
@@ -208,7 +208,7 @@ class Calls:
         if size >= _SMALL_BYTES or size > self._max_payload_bytes:
             answer = self._bounded(session, seq, answer)
         if self._grants and (grants := self._grants.pop((session.id, seq), ())):
-            answer = Answer(answer.outcome, answer.payload, tuple(grants))
+            answer = new_answer((answer.outcome, answer.payload, tuple(grants)))
         self._kept_bytes += session.keep(seq, answer)
         self._applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload))
 

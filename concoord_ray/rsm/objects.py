@@ -46,7 +46,7 @@ from concoord_ray.rsm.context import CallContext, entered, is_out_of_memory
 from concoord_ray.rsm.digest import address
 from concoord_ray.rsm.inspection import MOST_BYTES, ObjectReport, shown, use
 from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, with_command
-from concoord_ray.rsm.sessions import Answer, Session
+from concoord_ray.rsm.sessions import Answer, Session, new_answer
 from concoord_ray.rsm.snapshot import by_address, check, size_of
 from concoord_ray.rsm.wait_queue import Effects, GuardQueue, ReadOnlyEffects, Waiter
 
@@ -469,7 +469,7 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
     """Return a result as an answer: a TypeError if it cannot be pickled. ``objects`` are as for ``codec.encode``."""
     if type(result) in PLAIN_TYPES:
         try:
-            return Answer(PLAIN, encode_plain(result))
+            return new_answer((PLAIN, encode_plain(result), ()))
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
     try:

@@ -12,7 +12,8 @@ Sessions also keep the objects without a name that their processes have handles 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, OutcomeUnknown, SessionExpired
@@ -86,6 +87,10 @@ class Answer(NamedTuple):
     payload: bytes
     #: In the order in which they were granted.
     grants: tuple[Grant, ...] = ()
+
+
+#: Makes an ``Answer`` of a tuple of all its fields, in half the time that its constructor takes.
+new_answer: Callable[[tuple[Outcome, bytes, tuple[Grant, ...]]], Answer] = partial(tuple.__new__, Answer)
 
 
 class _Calls(NamedTuple):

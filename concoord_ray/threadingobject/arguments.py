@@ -44,7 +44,7 @@ def _bounded(timeout: float) -> float:
 def whole_number(value: int, name: str) -> int:
     """Return an integer, converted from other integer types such as NumPy's. Raises TypeError for a fraction."""
     try:
-        return int(operator.index(value))
+        return operator.index(value)
     except TypeError:
         raise TypeError(f"{name} must be an integer, not {value!r}") from None
 

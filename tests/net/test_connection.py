@@ -78,6 +78,33 @@ def test_flush_writes_at_once(new_loop: Loop) -> None:
     run(new_loop, main())
 
 
+def test_send_now_writes_past_an_empty_queue(new_loop: Loop) -> None:
+    async def main() -> None:
+        bench = Bench(Recorder())
+        assert bench.connection.send_now(b"alone")
+        assert bench.transport.writes == [frame(b"alone")]
+        assert bench.connection.send_position().position == len(frame(b"alone"))
+
+    run(new_loop, main())
+
+
+@pytest.mark.parametrize("obstacle", ["queued", "paused", "closed", "large", "empty"])
+def test_send_now_leaves_to_send_what_cannot_go_at_once(new_loop: Loop, obstacle: str) -> None:
+    async def main() -> None:
+        bench = Bench(Recorder())
+        if obstacle == "queued":
+            bench.connection.send(b"first")
+        elif obstacle == "paused":
+            bench.connection.pause_writing()
+        elif obstacle == "closed":
+            bench.connection.close()
+        size_bytes = {"large": connection._PIECE_BYTES + 1, "empty": 0}.get(obstacle, 1)
+        assert not bench.connection.send_now(bytes(size_bytes))
+        assert bench.transport.writes == []
+
+    run(new_loop, main())
+
+
 def test_too_large_and_empty_frames_are_refused_and_the_connection_stays_open(new_loop: Loop) -> None:
     async def main() -> None:
         bench = Bench(Recorder(), max_frame_bytes=10)

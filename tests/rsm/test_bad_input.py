@@ -7,9 +7,11 @@ goes on.
 from __future__ import annotations
 
 import gc
+import subprocess
 import sys
 import warnings
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -327,6 +329,20 @@ def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> Non
     assert depth(0) == depth(7) == depth(300) > 900
     assert sorted([1], key=lambda _: depth(5)) == [1]
     assert sys.getrecursionlimit() == before
+
+
+def test_recursion_depth_of_methods_is_the_same_in_a_new_process_as_later() -> None:
+    """Python specializes code that runs often, and some specialized calls take less of the stack."""
+    code = """
+from tests.rsm.test_bad_input import Log, Runner, calling
+client = Log().open()
+for _ in range(40):
+    runner = client.create(Runner)
+    client.ask(calling(runner, "recurse"))
+    print(client.call(runner, "counted"))
+"""
+    depths = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[2], timeout=60).split()
+    assert len(set(depths)) == 1
 
 
 def test_the_recursion_limit_is_restored_after_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:

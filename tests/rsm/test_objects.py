@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import decimal
+import math
 from typing import Any
 
 import msgspec
@@ -177,6 +178,17 @@ def test_undecodable_arguments_raise_an_error() -> None:
 )
 def test_arguments_survive_encoding(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     assert codec.decode_arguments(codec.encode_arguments(args, kwargs), no_handles, codec.Types()) == (args, kwargs)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [True, 1, 1.0, -0.0, math.nan, -math.inf, 2**64 - 1, 2**64, -(2**63) - 1, "\ud800", b"", bytearray(1), (1,)],
+    ids=ascii,
+)
+def test_plain_arguments_keep_their_type_and_value(given: Any) -> None:
+    for args, kwargs in (((given,), {}), ((), {"b": given, "a": None})):
+        decoded = codec.decode_arguments(codec.encode_arguments(args, kwargs), no_handles, codec.Types())
+        assert repr(decoded) == repr((args, kwargs))
 
 
 def test_methods_know_the_session_and_owner_of_their_call() -> None:
