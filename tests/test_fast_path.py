@@ -96,10 +96,14 @@ def test_the_next_call_acknowledges_a_grant(here: Members, monkeypatch: pytest.M
 def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
     here: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The interrupt comes when the result is taken, and the loop hears of it only after the next call."""
+    """The interrupt comes when the result is taken, and the loop hears of it only after calls of two threads."""
 
     def interrupted(call: PendingCall) -> None:
         call.result()
+        patched.undo()
+        other = threading.Thread(target=here.client.call, args=(calling(counter, "increment"),))
+        other.start()
+        other.join(TEST_PATIENCE_S)
         raise KeyboardInterrupt
 
     fast_path(here)

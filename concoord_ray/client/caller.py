@@ -217,9 +217,9 @@ class Caller(LeaderClient):
         #: Time of the next session request for these calls.
         self._open_again_at_s = 0.0
         self._cancellations = Cancellations(self, self.node.fail_stop)
-        #: The last call over the fast path that may have been granted something. The next call acknowledges it, so that
-        #: acknowledgements leave no gaps; else the next tick does.
-        self._last_grant: PendingCall | None = None
+        #: The last call over the fast path that may have been granted something, and its thread. That thread's next
+        #: call acknowledges it, since the grant has certainly been returned by then; else the next tick does.
+        self._last_grant: tuple[PendingCall, int] | None = None
         #: Calls whose own timeout is over, and until when their cancellation may end them, the earliest first.
         self._timed_out: dict[PendingCall, float] = {}
         #: Not empty if the session has expired and no call has failed for it yet. The next one does, and is not
@@ -511,7 +511,7 @@ class Caller(LeaderClient):
         """Acknowledge a command that went over the fast path; a grant only when its caller has seen it."""
         if call.may_park:
             self._cancellations.await_taker(call)
-            self._last_grant = call
+            self._last_grant = call, threading.get_ident()
         else:
             self._acknowledge_now(call)
 
@@ -520,9 +520,11 @@ class Caller(LeaderClient):
         self._last_grant = None
 
     def _acknowledge_last_grant(self) -> None:
-        call, self._last_grant = self._last_grant, None
-        if call is not None and self._cancellations.is_taken(call):
-            self._acknowledge_now(call)
+        last = self._last_grant
+        if last is not None and last[1] == threading.get_ident():
+            self._last_grant = None
+            if self._cancellations.is_taken(last[0]):
+                self._acknowledge_now(last[0])
 
     def _acknowledge_now(self, call: PendingCall) -> None:
         session, entry = self._session, call.entry

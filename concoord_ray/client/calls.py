@@ -503,7 +503,7 @@ class RayTasks(Protocol):
         """Return whether this task runs. Any thread may call it."""
 
 
-#: Set by ``cluster.ray_private`` in processes that run tasks.
+#: Set by ``cluster.attachment`` in processes that run tasks.
 ray_tasks: RayTasks | None = None
 
 

@@ -144,7 +144,7 @@ def _until_s(timeout_s: float | None) -> float:
 def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        importlib.import_module("concoord_ray.cluster.ray_private")
+        importlib.import_module("concoord_ray.cluster.attachment").name_callers()
     with _lock:
         for key, known in list(_connections.items()):
             if known.client.is_gone:

@@ -57,7 +57,7 @@ class Attachment:
         self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = inherited is not None
-        _name_callers()
+        name_callers()
         discovery = _OwnDiscovery(boot, worker_id) if inherited is None else None
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
@@ -277,13 +277,13 @@ def _forget_in_child() -> None:
     _attachments.clear()
 
 
-def _name_callers() -> None:
+def name_callers() -> None:
     """Name the callers in this process after their Ray tasks, if it runs any: a driver never does."""
     if is_worker():
         calls.ray_tasks = TASKS
 
 
-_name_callers()  # The first call of a task must have its name.
+name_callers()  # The first call of a task must have its name.
 atexit.register(_detach_all)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_in_child)

@@ -275,7 +275,7 @@ class ApplyThread:
             replies.append(reading if reply is None else reply)
         self._current = None
         took_s = time.monotonic() - job.began_s
-        if took_s > _QUICK_CALL_S or self._handed_over > 0:  # Else it was expected to be quick, and it was.
+        if took_s > _QUICK_CALL_S * job.calls or not job.kinds <= self._quick:
             self._judge(job, took_s)
         return applied, replies
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass, field
+from operator import attrgetter
 from types import CoroutineType
 from typing import Any
 
@@ -264,8 +265,8 @@ class ObjectTable:
             return _SHOWN[method](record.instance)
         if flags is None or flags & _IN_CALLER:
             raise AttributeError(f"{record.info.class_name!r} object has no public method {method!r}")
-        if flags & _PROPERTY:
-            return getattr(record.instance, method)
+        if flags & _PROPERTY:  # Not getattr, which takes less of the stack once Python 3.11 has specialized its call.
+            return attrgetter(method)(record.instance)
         positional: tuple[Any, ...] = ()
         keywords: dict[str, Any] = {}
         given: list[int] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +14,16 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from concoord_ray.client.calls import current_owner
+from concoord_ray.client.proxy import Proxy
+from concoord_ray.client.ticket import Endpoint
+from concoord_ray.objects import Lock
+from concoord_ray.rsm.context import IN_TASK
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.waiting import until
+from tests.members import members
 from tests.ray_private import ONE_ITEM_AT_A_TIME
+from tests.rsm.log import calling
 
 pytestmark = [pytest.mark.ray]
 
@@ -35,6 +43,20 @@ def name(cluster: str) -> Iterator[str]:
 
 def lock_in(name: str) -> Any:
     return concoord.Lock.options(ensemble=name).remote()
+
+
+def test_a_task_that_uses_only_a_proxy_releases_its_lock(cluster: str) -> None:
+    @ray.remote(runtime_env={"env_vars": {"WORKER": "a new one, which has seen no handle"}})
+    def take(where: str) -> tuple[Any, str]:
+        return Proxy(where)._concoord_call("acquire", (), {}), current_owner()
+
+    with members(session_ttl_s=TTL_S) as here:
+        info = here.create(Lock, name="of a proxy")
+        with closing(Endpoint("127.0.0.1", 0, lambda: here.ticket(info))) as endpoint:
+            is_taken, owner = ray.get(take.remote(f"127.0.0.1:{endpoint.address[1]}"), timeout=WAIT_S)
+            assert is_taken
+            assert IN_TASK in owner
+            until(lambda: not here.client.call(calling(info.object_id, "locked"), readonly=True))
 
 
 def test_a_task_keeps_its_locks_while_its_threads_call(name: str) -> None:

@@ -94,3 +94,15 @@ def test_a_slow_call_on_the_event_loop_is_reported_and_leaves_it() -> None:
         assert {await work(0.0) for _ in range(10 * QUICK_RUNS)} == {apply_thread._thread.ident}
 
     with_apply_thread(test)
+
+
+def test_a_long_batch_of_quick_calls_leaves_them_on_the_event_loop() -> None:
+    async def test(apply_thread: ApplyThread, work: Callable[[float], Awaitable[int]]) -> None:
+        for _ in range(QUICK_RUNS):
+            await work(0.0)
+        entries = tuple(Entry(1, seq, (), encode_message(calling(1, "work", 0.005))) for seq in range(100, 160))
+        batch = encode_message(Batch(1, 1, entries))
+        for _ in range(2):
+            assert apply_thread.execute([Decided(apply_thread._executor.next_slot, batch)], [])
+
+    with_apply_thread(test)

@@ -135,6 +135,10 @@ class Runner:
         self.count += 1
         self.recurse()
 
+    @property
+    def recursed(self) -> None:
+        self.recurse()
+
     async def later(self) -> None:
         self.count += 1
 
@@ -331,14 +335,15 @@ def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> Non
     assert sys.getrecursionlimit() == before
 
 
-def test_recursion_depth_of_methods_is_the_same_in_a_new_process_as_later() -> None:
+@pytest.mark.parametrize("method", ["recurse", "recursed"])
+def test_recursion_depth_of_methods_is_the_same_in_a_new_process_as_later(method: str) -> None:
     """Python specializes code that runs often, and some specialized calls take less of the stack."""
-    code = """
+    code = f"""
 from tests.rsm.test_bad_input import Log, Runner, calling
 client = Log().open()
 for _ in range(40):
     runner = client.create(Runner)
-    client.ask(calling(runner, "recurse"))
+    client.ask(calling(runner, {method!r}))
     print(client.call(runner, "counted"))
 """
     depths = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[2], timeout=60).split()
