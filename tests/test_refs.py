@@ -15,7 +15,7 @@ from typing import Any, cast
 import pytest
 import ray
 
-from concoord_ray.client.calls import Windows
+from concoord_ray.client.calls import Admissions
 from concoord_ray.cluster import ray_private, refs
 from concoord_ray.cluster.refs import RefWatcher, _is_unseen
 from concoord_ray.config import Config
@@ -39,7 +39,7 @@ class Ended:
     is_closed = False
 
     def __init__(self) -> None:
-        self.travelling = Windows(CALLS, 1 << 20, "this process")
+        self.travelling = Admissions(CALLS, 1 << 20, "this process")
         self.acknowledged: list[int] = []
 
     def acknowledge(self, entries: list[Entry]) -> None:

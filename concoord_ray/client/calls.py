@@ -133,7 +133,7 @@ def _handle_of(ensemble: str, info: ObjectInfo) -> Any:
     return import_module("concoord_ray.handle").received(ensemble, info)
 
 
-class Window:
+class Admission:
     """Limits the number of calls under way and the bytes of their arguments. Thread-safe.
 
     Waiters enter in order of arrival. Each call that leaves or enters wakes the next one if there is room, so the end
@@ -219,21 +219,21 @@ class Window:
             self._wake_next()
 
 
-class Windows:
-    """The two windows of one process or one gateway.
+class Admissions:
+    """Admission control of one process or one gateway, for two kinds of call.
 
-    There are two, because calls that wait for each other must not share one: a thousand that wait for a lock
+    Calls that wait for each other must not share a limit: a thousand that wait for a lock
     would keep out its release. Calls that cannot park in the ensemble end by themselves, so further ones queue here.
     Calls that may park are refused when there are too many: a queued one might be what the others wait for.
     """
 
     def __init__(self, calls: int, size_bytes: int, whose: str) -> None:
-        self.plain = Window(calls, size_bytes)
-        self.parking = Window(calls, size_bytes)
+        self.plain = Admission(calls, size_bytes)
+        self.parking = Admission(calls, size_bytes)
         self._whose = whose
 
-    def of(self, *, may_park: bool) -> Window:
-        """Return the window for a call."""
+    def of(self, *, may_park: bool) -> Admission:
+        """Return the admission for a call."""
         return self.parking if may_park else self.plain
 
     @property

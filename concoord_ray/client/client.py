@@ -29,13 +29,13 @@ from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import (
     GIVES_BACK,
     PARKS,
+    Admissions,
     AwaitedCall,
     BlockingCall,
     Fate,
     Holding,
     PendingCall,
     SubmittedCall,
-    Windows,
     is_refused_as,
     settle,
 )
@@ -212,7 +212,7 @@ class FastPath:
         self._sock.close()
 
 
-class Watch(weakref.ref[Any]):
+class BlockWatch(weakref.ref[Any]):
     """Weak reference that queues itself when a ``with`` block is over, however it ended.
 
     All of that happens in C, so no signal handler, which may raise an exception, can run in between.
@@ -275,8 +275,8 @@ class Client:
         self.is_gone = False
         self._is_asking = False
         #: Limits for calls that are awaited, and for those that go through the gateway.
-        self.windows = self._new_windows()
-        self.travelling = self._new_windows()
+        self.admissions = self._new_admissions()
+        self.travelling = self._new_admissions()
         self._loop = new_event_loop()
         self._coalescer = coalescer_of(self._loop)
         self._caller = Caller(
@@ -285,9 +285,9 @@ class Client:
         self._inbox: deque[tuple[Callable[[Any], None], Any]] = deque()
         self._is_awake = False
         #: ``with`` blocks that are over, see ``watch``.
-        self._gone: deque[Watch] = deque()
+        self._gone: deque[BlockWatch] = deque()
         #: All watches that may still report: a weak reference that is garbage itself reports nothing.
-        self._watches: set[Watch] = set()
+        self._watches: set[BlockWatch] = set()
         #: The same for handles of objects.
         self._let_go: deque[ObjectWatch] = deque()
         self._kept: set[ObjectWatch] = set()
@@ -358,19 +358,19 @@ class Client:
         """
         size_bytes = len(command.args) if isinstance(command, Call) else 0
         may_park = bool(flags & PARKS)
-        window, began_s = self.windows.of(may_park=may_park), time.monotonic()
-        while window.is_full:
+        admission, began_s = self.admissions.of(may_park=may_park), time.monotonic()
+        while admission.is_full:
             if may_park or asyncio._get_running_loop() is not None or not self._may_retry(began_s, timeout_s):
-                raise self.windows.refusal(may_park=may_park)
+                raise self.admissions.refusal(may_park=may_park)
             time.sleep(_LOOK_FOR_ROOM_S)
 
         def ended(call: SubmittedCall) -> None:
-            window.leave(size_bytes)
+            admission.leave(size_bytes)
             done(call)
 
         call = SubmittedCall(command, readonly, flags, ended)
         self._begin(call)
-        window.enter(size_bytes)
+        admission.enter(size_bytes)
         if timeout_s is not None:
             self._hand_over(self._time_out_later, (timeout_s, call))
         return call
@@ -431,8 +431,8 @@ class Client:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
         began_s = time.monotonic()
         size_bytes = len(command.args) if isinstance(command, Call) else 0
-        window = self.windows.parking if flags & PARKS else self.windows.plain
-        window.enter(size_bytes)
+        admission = self.admissions.parking if flags & PARKS else self.admissions.plain
+        admission.enter(size_bytes)
         try:
             while True:
                 call = AwaitedCall(command, readonly, flags)
@@ -452,7 +452,7 @@ class Client:
                     raise
                 await asyncio.sleep(self.boot.config.retransmit_interval_s)
         finally:
-            window.leave(size_bytes)
+            admission.leave(size_bytes)
 
     def wait(self, call: BlockingCall, timeout_s: float | None) -> None:
         """Wait until a call has ended. On timeout cancel it, and wait for that."""
@@ -491,7 +491,11 @@ class Client:
 
         Not while the loop makes calls that nobody waits for: this one could overtake those that its thread has made.
         """
-        if self.windows.plain.calls or self.windows.parking.calls or (timeout_s is not None and timeout_s < PATIENCE_S):
+        if (
+            self.admissions.plain.calls
+            or self.admissions.parking.calls
+            or (timeout_s is not None and timeout_s < PATIENCE_S)
+        ):
             return False
         try:
             path = self._fast_paths.pop()  # If an interrupt comes in between, it is closed with its last reference.
@@ -582,7 +586,7 @@ class Client:
 
         To be called before anything is acquired.
         """
-        watch = Watch(leave, self._gone.append)
+        watch = BlockWatch(leave, self._gone.append)
         watch.holding = holding
         self._watches.add(watch)
 
@@ -637,7 +641,7 @@ class Client:
 
     def has_room(self, flags: int) -> bool:
         """Return whether a call may be awaited without a ``turn``."""
-        return not flags & PARKS and not self.windows.plain.is_full
+        return not flags & PARKS and not self.admissions.plain.is_full
 
     async def turn(self, flags: int) -> None:
         """Wait until another call may be awaited. For a call that may park, raise Overloaded instead of waiting.
@@ -647,13 +651,13 @@ class Client:
         if flags & GIVES_BACK:
             return
         if flags & PARKS:
-            self.windows.check(may_park=True)
+            self.admissions.check(may_park=True)
         else:
-            await self.windows.plain.turn()
+            await self.admissions.plain.turn()
 
     def pass_turn(self, flags: int) -> None:
         """Pass an unused turn to the next waiter."""
-        self.windows.of(may_park=bool(flags & PARKS)).pass_turn()
+        self.admissions.of(may_park=bool(flags & PARKS)).pass_turn()
 
     def number(self, command: Command, readonly: bool, task: str = "", timeout_s: float | None = None) -> Entry:
         """Number a command that goes through a gateway, after waiting for the session to be open.
@@ -735,9 +739,9 @@ class Client:
 
     # Internal.
 
-    def _new_windows(self) -> Windows:
+    def _new_admissions(self) -> Admissions:
         config = self.boot.config
-        return Windows(config.max_calls_per_process, config.max_bytes_per_process, "this process")
+        return Admissions(config.max_calls_per_process, config.max_bytes_per_process, "this process")
 
     def _may_retry(self, began_s: float, timeout_s: float | None) -> bool:
         """Return whether a call that began then still waits for an overloaded ensemble."""

@@ -30,7 +30,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from concoord_ray.client.calls import Windows, for_reader
+from concoord_ray.client.calls import Admissions, for_reader
 from concoord_ray.client.leader_client import LeaderClient, unconfirmed
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.errors import ConcoordError, FrameTooLarge
@@ -100,7 +100,7 @@ class GatewayRole(LeaderClient):
         self._dying: dict[int, int] = {}
         config = boot.config
         self._sequencer: Sequencer[Request | Read | None] = Sequencer(self._submit, ORDER_WAIT_S, _ORDERED_SESSIONS)
-        self._windows = Windows(config.max_calls_per_gateway, config.max_bytes_per_gateway, "this node's gateway")
+        self._admissions = Admissions(config.max_calls_per_gateway, config.max_bytes_per_gateway, "this node's gateway")
         #: The limits apply from this time on. Before, Ray may run calls of the previous incarnation again: these were
         #: within the limits then, and may have been executed.
         self._refuses_from_s = time.monotonic() + config.session_ttl_s
@@ -123,17 +123,17 @@ class GatewayRole(LeaderClient):
             raise self.gone_error(may_have_run=is_repeated)
         if values:
             entry = with_values(entry, values)
-        window, size_bytes = self._windows.of(may_park=gateway_call.may_park), len(entry.command)
+        admission, size_bytes = self._admissions.of(may_park=gateway_call.may_park), len(entry.command)
         may_refuse = not (is_repeated or gateway_call.gives_back)
-        if window.is_full and may_refuse and time.monotonic() >= self._refuses_from_s:
+        if admission.is_full and may_refuse and time.monotonic() >= self._refuses_from_s:
             if order is not None:
                 self._sequencer.submit(entry.session, order, None)  # Later calls need not wait for it.
-            raise self._windows.refusal(may_park=gateway_call.may_park)
-        window.enter(size_bytes)
+            raise self._admissions.refusal(may_park=gateway_call.may_park)
+        admission.enter(size_bytes)
         try:
             ending = await self._ending(entry, gateway_call, is_repeated=is_repeated)
         finally:
-            window.leave(size_bytes)
+            admission.leave(size_bytes)
         if isinstance(ending, Failed) and gateway_call.gives_back and self._is_late(ending.error):
             raise self.late()
         return for_reader(ending)
@@ -216,8 +216,8 @@ class GatewayRole(LeaderClient):
             may_have_run = key in self._repeated or self.requests.may_have_run(*key)
             self.requests.forget(*key)
             self.ended(Failed(*key, self.gone_error(may_have_run=may_have_run)))
-        windows = self._windows
-        await self._once(lambda: windows.is_empty)
+        admissions = self._admissions
+        await self._once(lambda: admissions.is_empty)
 
     async def alone(self) -> None:
         """Wait until no client is connected: then all know of the shutdown, and none makes another call here."""

@@ -8,7 +8,7 @@ this process, not the gateway, acknowledges replies in the log.
 - For calls that may wait for hours, or that release something, Ray runs a callback at the end. Ray hides from the
   gateway whether a cancelled call was granted, so this process cancels it in the log; a cancelled release is carried
   out instead.
-- The number of unfinished calls is limited (``client.calls.Windows``). At the limit a new call waits for some of the
+- The number of unfinished calls is limited (``client.calls.Admissions``). At the limit a new call waits for some of the
   oldest; it is refused if it runs on an event loop, which must not block, or may itself wait.
 """
 
@@ -141,17 +141,17 @@ class RefWatcher:
 
     def make_room(self, client: Client, *, may_park: bool) -> None:
         """Wait until this process may make another call to the client's ensemble. Raises Overloaded if it may not."""
-        windows = client.travelling
+        admissions = client.travelling
         if may_park:
-            windows.check(may_park=True)
-        elif windows.plain.is_full:
+            admissions.check(may_park=True)
+        elif admissions.plain.is_full:
             patience_s = 0.0 if asyncio._get_running_loop() is not None else client.boot.config.quorum_timeout_s
             until_s = time.monotonic() + patience_s
             self._await_some(0.0)
-            while windows.plain.is_full:
+            while admissions.plain.is_full:
                 left_s = until_s - time.monotonic()
                 if left_s <= 0:
-                    raise windows.refusal(may_park=False)
+                    raise admissions.refusal(may_park=False)
                 self._await_some(min(left_s, _WAIT_S))
 
     def _await_some(self, timeout_s: float) -> None:

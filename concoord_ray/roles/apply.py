@@ -317,12 +317,12 @@ _KEPT_S = 86400.0
 _POISON_AFTER_DEATHS = 3
 
 
-class _Watched(tuple[Entry, ...]):  # noqa: SLOT001  # Python has no slots for a tuple's subclass.
+class _GuardedEntries(tuple[Entry, ...]):  # noqa: SLOT001  # Python has no slots for a tuple's subclass.
     """Entries that call ``reach`` with each index while they are iterated over."""
 
     _reach: Callable[[int], None]
 
-    def __new__(cls, entries: tuple[Entry, ...], reach: Callable[[int], None]) -> _Watched:
+    def __new__(cls, entries: tuple[Entry, ...], reach: Callable[[int], None]) -> _GuardedEntries:
         made = super().__new__(cls, entries)
         made._reach = reach
         return made
@@ -397,7 +397,7 @@ class CrashGuard:
         def reach(index: int) -> None:
             self._words[_AT_ENTRY] = index + 1
 
-        return msgspec.structs.replace(batch, entries=_Watched(batch.entries, reach))
+        return msgspec.structs.replace(batch, entries=_GuardedEntries(batch.entries, reach))
 
     def end(self, slot: int) -> None:
         """Record that the slot has been executed."""

@@ -133,8 +133,8 @@ class Applied(msgspec.Struct, gc=False):
     size: Size | None = None
     #: The slot of their last ``Resize``, -1 if there was none.
     resized_slot: int = -1
-    #: This replica's digests at the checkpoints among these slots.
-    checkpoints: list[DigestReport] = []
+    #: This replica's digests for the divergence checks among these slots.
+    digests: list[DigestReport] = []
     #: Sessions opened, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
@@ -521,9 +521,9 @@ STATE = (
     "stop_sign",
 )
 
-#: Maximum number of objects that a checkpoint compares, and of nodes in each.
-_CHECKPOINT_OBJECTS = 64
-_CHECKPOINT_NODES = 500
+#: Maximum number of objects that a divergence check compares, and of nodes in each.
+_DIGEST_OBJECTS = 64
+_DIGEST_NODES = 500
 _OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 
@@ -536,6 +536,7 @@ class Executor(Calls):
         self._objects = ObjectTable(ensemble, self)
         self._keepers = Keepers()
         self._replies = ReplyDigests()
+        #: The slot of the last divergence check.
         self._checkpoint_slot = 0
         #: The last slot with a stamp that was executed here.
         self._stamped_slot = -1
@@ -569,23 +570,23 @@ class Executor(Calls):
         self.stop_sign = batch.stop_sign or self.stop_sign
         self.next_slot = slot + 1
         if self.next_slot - self._checkpoint_slot >= self._config.checkpoint_interval_slots:
-            self._take_checkpoint()
+            self._digest_state()
 
-    def _take_checkpoint(self) -> None:
+    def _digest_state(self) -> None:
         """Digest the state at this slot. Other replicas must reach the same digest at the same slot."""
         slot = self.next_slot
         objects = tuple(
             ObjectDigest(
                 info.object_id,
                 info.class_name,
-                digest(instance, budget=_CHECKPOINT_NODES, seed=slot),
+                digest(instance, budget=_DIGEST_NODES, seed=slot),
             )
-            for info, instance in in_turn(self._objects.instances(), slot, _CHECKPOINT_OBJECTS)
+            for info, instance in in_turn(self._objects.instances(), slot, _DIGEST_OBJECTS)
         )
         rest = (self.time_ns, self.wall_ns, self._tokens, self._next_session, self._parked, len(self._sessions))
         replies = self._replies.take()
-        checkpoint = DigestReport(slot, self._checkpoint_slot, objects, replies, digest(rest, budget=100, seed=slot))
-        self._applied.checkpoints.append(checkpoint)
+        report = DigestReport(slot, self._checkpoint_slot, objects, replies, digest(rest, budget=100, seed=slot))
+        self._applied.digests.append(report)
         self._checkpoint_slot = slot
 
     def kinds_of(self, entries: Iterable[Entry]) -> set[Kind]:

@@ -469,13 +469,13 @@ class Service:
         self._overfull = applied.crowded
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
-        if applied.opened or applied.ended or applied.checkpoints:
+        if applied.opened or applied.ended or applied.digests:
             for session, ttl_ns in applied.opened:
                 self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
             for session in applied.ended:
                 self._leases.pop(session, None)
-            for checkpoint in applied.checkpoints:
-                self.state.reached(checkpoint, now_s)
+            for report in applied.digests:
+                self.state.reached(report, now_s)
         if not self.replica.leader.is_leading:  # First, so that a leader found to have diverged sends no replies.
             self._notice_leadership(now_s)
         for reply in applied.replies:

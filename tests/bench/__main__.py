@@ -109,6 +109,13 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
     loop.close()
     targets = {"direct call": 0.30, "direct call, @readonly": 0.22, ".remote()": 0.7}
     found = rows(alone, _BARE, targets)
+    event = concoord.Event.options(ensemble="bench").remote()
+    event.set()
+    through_gateway = {
+        _BARE: lambda: ray.get(bare.increment.remote()),
+        ".remote() through the gateway": lambda: ray.get(event.wait.remote()),
+    }
+    found += rows(latencies(through_gateway, rounds=rounds, calls_per_round=100), _BARE, {})[1:]
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
     goals = {".aio(), 1,000 at once": 15.0, ".remote(), 1,000 at once": 3.0}
     return [*found, *throughput_rows(named, f"{_BARE}, 1,000 at once", goals)], alone

@@ -301,7 +301,7 @@ def test_checkpoints_are_taken_of_state_that_cannot_be_inspected(make: Callable[
         client.ask(calling(keeper, "keep"))
     finally:
         LOCAL_FUNCTION.clear()
-    assert len(log.applied.checkpoints) == 1
+    assert len(log.applied.digests) == 1
 
 
 class Keeper:

@@ -441,7 +441,7 @@ def test_a_diverged_leader_sends_no_results() -> None:
     read, called = (Reply(session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
     last = DigestReport(service.applied_slot, 0, (), (), b"")
     with patch.object(Comparison, "add", lambda *_: [(service.replica.me, Reinstall(0, others))]):
-        service.executed(Applied(service.applied_slot, checkpoints=[last], replies=[called]), cluster.now_s)
+        service.executed(Applied(service.applied_slot, digests=[last], replies=[called]), cluster.now_s)
     service.answer(read)
     assert not any(isinstance(message, Reply) for _, message in service.to_clients)
     assert service.readings.ready == []

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.calls import Waker, Window, Windows
+from concoord_ray.client.calls import Admission, Admissions, Waker
 from concoord_ray.client.client import Client
 from concoord_ray.errors import Overloaded
 from concoord_ray.handle import Handle
@@ -17,21 +17,21 @@ from concoord_ray.rsm.command import ObjectInfo
 PATIENCE_S = 20.0
 
 
-async def turns(window: Window, order: list[int], number: int) -> None:
-    await window.turn()
-    window.enter(1)
+async def turns(admission: Admission, order: list[int], number: int) -> None:
+    await admission.turn()
+    admission.enter(1)
     order.append(number)
 
 
 def test_callers_enter_a_window_in_order_of_arrival() -> None:
     async def main() -> None:
-        window = Window(2, 100)
+        admission = Admission(2, 100)
         order: list[int] = []
-        tasks = [asyncio.create_task(turns(window, order, n)) for n in range(6)]
+        tasks = [asyncio.create_task(turns(admission, order, n)) for n in range(6)]
         await asyncio.sleep(0)
         assert order == [0, 1]
         for ended in range(4):
-            window.leave(1)
+            admission.leave(1)
             await settle()
             assert order == list(range(3 + ended))
         await asyncio.gather(*tasks)
@@ -46,14 +46,14 @@ async def settle() -> None:
 
 def test_a_window_limits_bytes_but_admits_one_larger_call() -> None:
     async def main() -> None:
-        window = Window(100, 10)
-        await window.turn()
-        window.enter(1000)
-        assert window.is_full
-        waiting = asyncio.create_task(window.turn())
+        admission = Admission(100, 10)
+        await admission.turn()
+        admission.enter(1000)
+        assert admission.is_full
+        waiting = asyncio.create_task(admission.turn())
         await settle()
         assert not waiting.done()
-        window.leave(1000)
+        admission.leave(1000)
         await asyncio.wait_for(waiting, PATIENCE_S)
 
     asyncio.run(main())
@@ -61,12 +61,12 @@ def test_a_window_limits_bytes_but_admits_one_larger_call() -> None:
 
 def test_the_turn_of_a_cancelled_caller_goes_to_the_next() -> None:
     async def main() -> None:
-        window = Window(1, 100)
-        window.enter(1)
-        first, second, third = (asyncio.create_task(window.turn()) for _ in range(3))
+        admission = Admission(1, 100)
+        admission.enter(1)
+        first, second, third = (asyncio.create_task(admission.turn()) for _ in range(3))
         await settle()
         second.cancel()
-        window.leave(1)  # This wakes the first task, which is cancelled before it runs.
+        admission.leave(1)  # This wakes the first task, which is cancelled before it runs.
         first.cancel()
         await asyncio.wait_for(third, PATIENCE_S)
 
@@ -75,12 +75,12 @@ def test_the_turn_of_a_cancelled_caller_goes_to_the_next() -> None:
 
 def test_all_callers_that_fit_enter_after_a_large_call() -> None:
     async def main() -> None:
-        window = Window(5, 100)
-        window.enter(100)
+        admission = Admission(5, 100)
+        admission.enter(100)
         order: list[int] = []
-        tasks = [asyncio.create_task(turns(window, order, n)) for n in range(10)]
+        tasks = [asyncio.create_task(turns(admission, order, n)) for n in range(10)]
         await settle()
-        window.leave(100)
+        admission.leave(100)
         await asyncio.wait_for(asyncio.gather(*tasks[:5]), PATIENCE_S)
         await settle()
         assert order == list(range(5))
@@ -101,12 +101,12 @@ def test_only_callers_that_can_enter_are_woken(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Waker, "wake", wake)
 
     async def main() -> None:
-        window = Window(10, 100)
+        admission = Admission(10, 100)
         order: list[int] = []
-        tasks = [asyncio.create_task(turns(window, order, n)) for n in range(30)]
+        tasks = [asyncio.create_task(turns(admission, order, n)) for n in range(30)]
         await settle()
         for _ in range(5):
-            window.leave(1)
+            admission.leave(1)
         await settle()
         assert order == list(range(15))
         assert len(woken) == 5
@@ -117,8 +117,8 @@ def test_only_callers_that_can_enter_are_woken(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_turn_of_a_call_that_cannot_be_pickled_goes_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such a call neither enters nor leaves the window."""
-    windows = Windows(100, 1000, "this process")
+    """Such a call neither enters nor leaves the admission."""
+    admissions = Admissions(100, 1000, "this process")
 
     class Attached:
         """A client that sends nothing."""
@@ -127,7 +127,7 @@ def test_the_turn_of_a_call_that_cannot_be_pickled_goes_to_the_next(monkeypatch:
 
         def __init__(self) -> None:
             self.client = self
-            self.windows = windows
+            self.admissions = admissions
 
         async def call_async(self, *_: Any, **__: Any) -> str:
             return "called"
@@ -137,10 +137,10 @@ def test_the_turn_of_a_call_that_cannot_be_pickled_goes_to_the_next(monkeypatch:
     method = Handle[Any]("here", "e", ObjectInfo(1, None, "Sample", {"method": 0})).method
 
     async def main() -> None:
-        windows.plain.enter(1000)
+        admissions.plain.enter(1000)
         bad, good = asyncio.create_task(method.aio(threading.Lock())), asyncio.create_task(method.aio(1))
         await settle()
-        windows.plain.leave(1000)
+        admissions.plain.leave(1000)
         with pytest.raises(TypeError, match="pickle"):
             await bad
         assert await asyncio.wait_for(good, PATIENCE_S) == "called"
@@ -148,26 +148,26 @@ def test_the_turn_of_a_call_that_cannot_be_pickled_goes_to_the_next(monkeypatch:
     asyncio.run(main())
 
 
-def test_event_loops_share_one_window() -> None:
-    window = Window(1, 100)
-    window.enter(1)
+def test_event_loops_share_one_admission() -> None:
+    admission = Admission(1, 100)
+    admission.enter(1)
     entered = threading.Event()
 
     async def other() -> None:
         asyncio.get_running_loop().call_soon(entered.set)
-        await asyncio.wait_for(window.turn(), PATIENCE_S)
+        await asyncio.wait_for(admission.turn(), PATIENCE_S)
 
     thread = threading.Thread(target=lambda: asyncio.run(other()))
     thread.start()
     assert entered.wait(PATIENCE_S)
-    window.leave(1)
+    admission.leave(1)
     thread.join(PATIENCE_S)
     assert not thread.is_alive()
 
 
-def test_calls_that_may_wait_have_a_window_of_their_own() -> None:
-    windows = Windows(1, 100, "this process")
-    windows.of(may_park=True).enter(1)
+def test_calls_that_may_wait_have_an_admission_of_their_own() -> None:
+    admissions = Admissions(1, 100, "this process")
+    admissions.of(may_park=True).enter(1)
     with pytest.raises(Overloaded, match=r"may wait.*max_calls_per_process"):
-        windows.check(may_park=True)
-    windows.check(may_park=False)
+        admissions.check(may_park=True)
+    admissions.check(may_park=False)
