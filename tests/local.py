@@ -25,6 +25,7 @@ from concoord_ray.roles.wire import WireMessage
 from concoord_ray.rsm.command import (
     NO_SLOT_AFTER,
     Batch,
+    Burst,
     Command,
     Entry,
     ExpireSession,
@@ -133,7 +134,10 @@ class LocalEnsemble:
         """Replace ``Node.send``: execute the message, or drop it while there is no leader."""
         if not self._is_leading:
             return
-        if isinstance(message, Request):
+        if isinstance(message, Burst):
+            for each in message.messages:
+                self._send(to, each)
+        elif isinstance(message, Request):
             self._decide(message.entry)
         elif isinstance(message, Read):
             answer = self.executor.read(message.entry)

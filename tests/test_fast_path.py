@@ -25,7 +25,7 @@ from concoord_ray.net.handshake import ConnectorHandshake
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.wire import encode
-from concoord_ray.rsm.command import Busy, Entry, Leading, MethodFlag, NotLeader, Reply, ServiceMessage
+from concoord_ray.rsm.command import Burst, Busy, Entry, Leading, MethodFlag, NotLeader, Outcome, Reply, ServiceMessage
 from tests.members import PATIENCE_S as TEST_PATIENCE_S
 from tests.members import Members, members
 from tests.rsm.log import calling
@@ -191,6 +191,16 @@ def test_exchange_returns_busy_and_raises_if_the_replica_does_not_lead(answer: S
         else:
             with pytest.raises(ConnectionAbortedError):
                 path.exchange(Entry(5, 7, (), b"command"), readonly=False)
+
+
+def test_exchange_finds_its_reply_in_a_burst_with_late_ones() -> None:
+    here, there = socket.socketpair()
+    path = FastPath.__new__(FastPath)
+    path._sock, path._parser = here, FrameParser(1 << 20)
+    late, own = (Reply(5, seq, Outcome.PLAIN, b"") for seq in (6, 7))
+    with here, there:
+        there.sendall(frame(encode(Burst([late, late]))) + frame(encode(Burst([late, own, late]))))
+        assert path.exchange(Entry(5, 7, (), b"command"), readonly=False) == own
 
 
 def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None:

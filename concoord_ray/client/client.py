@@ -60,6 +60,7 @@ from concoord_ray.roles.wire import decode, encode
 from concoord_ray.rsm.command import (
     OWN,
     REFUSED,
+    Burst,
     Busy,
     Call,
     Command,
@@ -184,6 +185,8 @@ class FastPath:
                 return None
             for payload in payloads:
                 message = decode(payload)
+                if type(message) is Burst:
+                    message = next((each for each in message.messages if _answers(each, entry)), message)
                 if type(message) is Reply or type(message) is Busy:
                     # Others are late answers to calls that went on by the loop.
                     if message.seq == entry.seq and message.session == entry.session:
@@ -900,6 +903,10 @@ class Client:
 def _left_s(began_s: float, timeout_s: float | None) -> float | None:
     """Return the rest of a timeout, None if there is none."""
     return None if timeout_s is None else began_s + timeout_s - time.monotonic()
+
+
+def _answers(message: Request | Read | Reply, entry: Entry) -> bool:
+    return isinstance(message, Reply) and message.seq == entry.seq and message.session == entry.session
 
 
 def _is_overloaded(call: PendingCall) -> bool:

@@ -11,7 +11,7 @@ from concoord_ray.errors import CallTimeout, ConcoordError, NoSuchObject, Outcom
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.node import Node
-from concoord_ray.roles.wire import URGENT, WireMessage
+from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 from concoord_ray.rsm.command import Busy, Kept, Leading, NotLeader, Reply
 
 _TICK_INTERVAL_S = 0.1
@@ -95,7 +95,7 @@ class LeaderClient:
         requests = self.requests
         while requests.outbox or requests.endings:
             outbox, requests.outbox = requests.outbox, []
-            for each in outbox:
+            for each in in_bursts(outbox, self.node.boot.config) if len(outbox) > 1 else outbox:
                 index, message = each
                 if type(message) not in URGENT:
                     self._held.append(each)

@@ -34,6 +34,7 @@ from concoord_ray.roles.directory import (
     Report,
 )
 from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode
+from concoord_ray.rsm.command import Burst
 from concoord_ray.storage.files import is_locked, taken
 
 logger = logging.getLogger(__name__)
@@ -290,6 +291,8 @@ class Node:
                     continue
                 if type(message) is Directory:
                     self.learn(member, message)
+                elif type(message) is Burst:
+                    messages += message.messages
                 elif type(message) is AskDirectory:
                     self.send(member, self.directory)
                 else:

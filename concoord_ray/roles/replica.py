@@ -30,7 +30,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.apply import ApplyThread, find_crash_guard
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, PoisonSlot, begin_again_if_free
-from concoord_ray.roles.wire import URGENT, WireMessage, encode
+from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.rsm.executor import Applied, Executor
@@ -272,7 +272,7 @@ class ReplicaRole:
                 return  # ``_executed`` has done the rest.
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
-            self._replies.send(messages)
+            self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
             self._coalescer.flush()
         if not self._flush_is_due and service.wants_flush():
             self._flush_is_due = True

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Union
+from typing import TypeVar, Union
 
 import msgspec
 
+from concoord_ray.config import Config
 from concoord_ray.paxos.messages import (
     Behind,
     CatchUp,
@@ -25,7 +26,18 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
 )
 from concoord_ray.roles.directory import AskDirectory, Directory, Report
-from concoord_ray.rsm.command import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
+from concoord_ray.rsm.command import (
+    Burst,
+    Busy,
+    KeepAlive,
+    Kept,
+    Leading,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+    ServiceMessage,
+)
 from concoord_ray.rsm.digest import DigestReport, Halt, Reinstall
 
 
@@ -47,7 +59,7 @@ class LeaseOver(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field=
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt,
-    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy,
+    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
     Report, Directory, AskDirectory, Watch, LeaseOver,
 ]  # fmt: skip
 
@@ -56,3 +68,34 @@ URGENT = frozenset((P1a, P2b, Ping, Pong, Heartbeat, Progress, CatchUp, Followin
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(WireMessage).decode
+
+
+_To = TypeVar("_To")
+#: The size of a ``Burst``, and an upper bound for what each message in it takes besides its command or payload.
+_BURST_BYTES = 16 << 10
+_MESSAGE_BYTES = 32
+
+
+def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> list[tuple[_To, ServiceMessage]]:
+    """Join successive small calls or replies for one receiver, which saves both sides the cost of their frames."""
+    joined: list[tuple[_To, ServiceMessage]] = []
+    limit_bytes = min(_BURST_BYTES, config.max_payload_bytes - _MESSAGE_BYTES)
+    burst: list[Request | Read | Reply] = []
+    receiver, room_bytes = None, 0
+    for to, message in messages:
+        if type(message) is Reply:
+            size_bytes = _MESSAGE_BYTES + len(message.payload)
+        elif (type(message) is Request or type(message) is Read) and not message.entry.acks:
+            size_bytes = _MESSAGE_BYTES + len(message.entry.command)
+        else:
+            joined.append((to, message))
+            room_bytes = 0
+            continue
+        room_bytes -= size_bytes
+        if room_bytes < 0 or to != receiver:
+            joined.append((to, message))
+            burst, receiver, room_bytes = [], to, limit_bytes - size_bytes
+        elif len(burst) == 1:
+            joined[-1] = to, Burst(burst)
+        burst.append(message)
+    return joined

@@ -419,7 +419,13 @@ class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
     seq: int
 
 
-ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy]
+class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
+    """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
+
+    messages: list[Request | Read | Reply]
+
+
+ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst]
 
 
 # Encoding: MessagePack by msgspec, with one decoder per family, made once.

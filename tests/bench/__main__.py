@@ -264,7 +264,7 @@ def main() -> None:
     """Measure, print the table, and write the files."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument("--rounds", type=int, default=7, help="how often each is measured (default %(default)s)")
-    parser.add_argument("--failovers", type=int, default=5, help="how many leaders to kill (default %(default)s)")
+    parser.add_argument("--failovers", type=int, default=15, help="how many leaders to kill (default %(default)s)")
     parser.add_argument("--into", type=Path, default=Path(), help="the directory for bench.json and bench.svg")
     parser.add_argument("--quick", action="store_true", help="only calls next to bare actors, in three rounds")
     options = parser.parse_args()
@@ -280,13 +280,13 @@ def main() -> None:
             found, alone = _calls(rounds, by_clients)
             if not options.quick:
                 found += _next_to_others(rounds, data, is_durable=False)
-                found += _sizes(rounds)
                 failovers = sorted(_fail_over(ensemble) for _ in range(options.failovers))
                 middle, longest = statistics.median(failovers) * 1e3, failovers[-1] * 1e3
                 notes.append(
                     f"SIGKILL of the leader to the next answer: median {middle:.0f} ms, at most {longest:.0f} ms "
                     f"(targets 25 and 150)"
                 )
+                found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):
                 found += _next_to_others(rounds, disk, is_durable=True)

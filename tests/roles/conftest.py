@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 import pytest
@@ -12,6 +13,7 @@ from concoord_ray.roles import node
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.node import Node
 from concoord_ray.roles.wire import WireMessage
+from concoord_ray.rsm.command import Burst
 from tests.tuning import TunedConfig
 
 ENSEMBLE = "e" * 32
@@ -53,9 +55,14 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
 
     def send(speaker: Node, to: Member, message: WireMessage) -> None:
         if speaker.boot.ensemble == ENSEMBLE:
-            caught.append((to, message))
+            caught.extend((to, each) for each in one_by_one(message))
         else:
             really_send(speaker, to, message)
 
     monkeypatch.setattr(Node, "send", send)
     return caught
+
+
+def one_by_one(message: WireMessage) -> Sequence[WireMessage]:
+    """Return the messages of a burst, or the message itself."""
+    return message.messages if isinstance(message, Burst) else [message]
