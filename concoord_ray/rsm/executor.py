@@ -174,6 +174,8 @@ class Calls:
         #: The stop-sign that ended the epoch before this one, empty in the first.
         self.stop_sign = b""
         self._timers = Timers()
+        #: False while it is known that no timer is set, as for most slots.
+        self._may_have_timers = False
         self._parked = 0
         #: Size of the unacknowledged answers of all sessions.
         self._kept_bytes = 0
@@ -188,7 +190,9 @@ class Calls:
         """Return the results of the slots applied since the last call."""
         applied, self._applied = self._applied, Applied()
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
-        applied.next_deadline_ns = self._timers.next_deadline_ns()
+        if self._may_have_timers:
+            applied.next_deadline_ns = self._timers.next_deadline_ns()
+            self._may_have_timers = applied.next_deadline_ns is not None
         if self.size is not None:
             applied.size, applied.resized_slot = self.size, self.resized_slot
         if self._kept_bytes >= self._few_bytes:
@@ -440,11 +444,13 @@ class Calls:
         session.parked[waiter.seq] = waiter
         self._parked += 1
         self._timers.set(waiter)
+        self._may_have_timers = True
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """See ``Effects``."""
         alarm = Alarm(primitive, self.time_ns + max(1, int(seconds * 1e9)))
         self._timers.set(alarm)
+        self._may_have_timers = True
         return alarm
 
     def waits(self, waiter: Waiter) -> bool:
@@ -561,7 +567,7 @@ class Executor(Calls):
             self.wall_ns = batch.wall_ns
         recursion_limit = even_stack()
         try:
-            if self._fire_timers():
+            if self._may_have_timers and self._fire_timers():
                 self._run_ready(None)
             for entry in batch.entries:
                 self._apply_entry(entry)
@@ -840,6 +846,7 @@ class Executor(Calls):
         state, types = snapshot.read(data, self._ensemble, self)
         before = self._sessions
         vars(self).update(state)
+        self._may_have_timers = True
         self._tokens = max(self._tokens, self._first_token)
         self._objects.types = types
         self._applied.opened.extend((session.id, session.ttl_ns) for session in self._sessions.values())

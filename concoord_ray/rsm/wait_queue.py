@@ -79,7 +79,7 @@ class Timers:
 
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
         """Remove and return the waiter or alarm that is due first, None if none is. Its deadline is cleared."""
-        deadline_ns = self.next_deadline_ns() if self._heap else None
+        deadline_ns = self.next_deadline_ns()
         if deadline_ns is None or deadline_ns > now_ns:
             return None
         due = heapq.heappop(self._heap).of

@@ -352,7 +352,7 @@ for _ in range(40):
 
 def test_the_recursion_limit_is_restored_after_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:
     before = sys.getrecursionlimit()
-    monkeypatch.setattr(Executor, "_fire_timers", lambda _: 1 / 0)
+    monkeypatch.setattr(Executor, "_apply_entry", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         Log().open()
     assert sys.getrecursionlimit() == before

@@ -256,7 +256,7 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
 
 def test_snapshots_contain_all_state_of_the_executor() -> None:
     given = {"_ensemble", "_config", "_max_payload_bytes", "_few_bytes", "_first_token"}
-    passing = {"_applied", "_draws", "_refusing", "_stamped_slot"}
+    passing = {"_applied", "_draws", "_may_have_timers", "_refusing", "_stamped_slot"}
     assert set(vars(Executor("here"))) == set(STATE) | given | passing
 
 
