@@ -235,20 +235,26 @@ def _resident_bytes(pid: int) -> int:
 def _fail_over(ensemble: concoord.Ensemble) -> float:
     """SIGKILL the leader, and return the seconds until the next call, begun at once, has its answer."""
     hits = concoord.Counter.options(name="failover", get_if_exists=True, ensemble=ensemble.name).remote()
-    while True:
-        status = ensemble.status()
-        if status.leader is not None and all(replica.alive for replica in status.replicas):
-            break
-        time.sleep(0.2)
+    leader = _await_replicas(ensemble)
     before = hits.increment()
-    assert status.leader.pid is not None
-    os.kill(status.leader.pid, signal.SIGKILL)
+    os.kill(leader, signal.SIGKILL)
     began_s = time.perf_counter()
     after = hits.increment()
     took_s = time.perf_counter() - began_s
     if after != before + 1:
         sys.exit(f"a call was lost or applied twice: {before} was followed by {after}")
+    _await_replicas(ensemble)
     return took_s
+
+
+def _await_replicas(ensemble: concoord.Ensemble) -> int:
+    """Wait until all replicas live, and return the pid of the leader."""
+    for _ in range(300):
+        status = ensemble.status()
+        if status.leader is not None and status.leader.pid and all(replica.alive for replica in status.replicas):
+            return status.leader.pid
+        time.sleep(0.2)
+    sys.exit("the replicas have not come back")
 
 
 @contextmanager
