@@ -336,7 +336,7 @@ class Client:
         path = self._latest_fast_path()
         return [*self._caller.node.links.descriptors(), *([path.descriptor()] if path is not None else [])]
 
-    # Calls.
+    # Calls. Their ``flags`` are those of ``MethodFlag``.
 
     def submit(self, command: Command, *, readonly: bool = False, flags: int = 0) -> Future[Any]:
         """Make a call without waiting. Any thread may use the future; ``future.cancel()`` cancels the call."""
@@ -494,11 +494,7 @@ class Client:
 
         Not while the loop makes calls that nobody waits for: this one could overtake those that its thread has made.
         """
-        if (
-            self.admissions.plain.calls
-            or self.admissions.parking.calls
-            or (timeout_s is not None and timeout_s < PATIENCE_S)
-        ):
+        if not self.admissions.is_empty or (timeout_s is not None and timeout_s < PATIENCE_S):
             return False
         try:
             path = self._fast_paths.pop()  # If an interrupt comes in between, it is closed with its last reference.
@@ -752,13 +748,13 @@ class Client:
         return waited_s < self.boot.config.quorum_timeout_s and (timeout_s is None or waited_s < timeout_s)
 
     def _begin(self, call: PendingCall) -> None:
+        if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
+            time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
         if self.is_closed:
             if not call.may_be_sent:
                 raise self._closed()
             raise self._caller.gone_error(may_have_run=True) if self.is_gone else cut_off(self.boot.name)
         self._hand_over(self._caller.begin, call)
-        if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
-            time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
 
     def _check_open(self) -> None:
         if self.is_closed:
