@@ -39,6 +39,14 @@ def here() -> Iterator[Members]:
         yield made
 
 
+@pytest.fixture
+def no_collector() -> Iterator[None]:
+    """Keep interrupts out of the finalizers of the members' garbage, where Python would report them as errors."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
 def fast_path(here: Members) -> FastPath:
     """Make calls until there is a fast path, and return it."""
     counter = here.create(Counter).object_id
@@ -286,6 +294,7 @@ def interrupt(monkeypatch: pytest.MonkeyPatch, *, is_sent: bool) -> None:
 
 
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
+@pytest.mark.usefixtures("no_collector")
 def test_interrupts_at_any_moment_leave_no_lock_held(here: Members) -> None:
     """A signal handler raises, as for Ctrl-C, a few microseconds later each time."""
 
@@ -318,6 +327,7 @@ def test_interrupts_at_any_moment_leave_no_lock_held(here: Members) -> None:
 
 
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
+@pytest.mark.usefixtures("no_collector")
 def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
     here: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
