@@ -65,6 +65,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     quorum_timeout_s: float = 15.0
     #: Timeout for cancelling a call whose own timeout is over; after it the call ends with OutcomeUnknown.
     withdrawal_grace_s: float = 3.0
+    #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
+    method_timeout_s: float = 30.0
 
     # Calls under way. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.

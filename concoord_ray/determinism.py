@@ -51,7 +51,7 @@ _FUNCTIONS = 300
 #: Instructions that take values from the stack and put none there. Others replace what they take.
 _TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
 #: Modules that load what they contain when it is asked for. Of others this could take long.
-_LAZY = ("concoord_ray", "concurrent.futures")
+_LAZY = ("concoord_ray", "concurrent.futures", "numpy")
 #: Functions for which the order of their argument does not matter.
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
 #: Functions that write texts for people.

@@ -41,6 +41,8 @@ from concoord_ray.handle import Handle
 from concoord_ray.net.handshake import Address
 from concoord_ray.rsm.command import (
     Delete,
+    DiscardCalls,
+    Resume,
     DescribeObject,
     EndSession,
     ListObjects,
@@ -336,6 +338,25 @@ def delete(target: str | Handle[Any], *, ensemble: str = DEFAULT_ENSEMBLE) -> No
     handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1]))
 
 
+def resume(target: str | Handle[Any], *, discard_calls: bool = False, ensemble: str = DEFAULT_ENSEMBLE) -> Handle[Any]:
+    """End the quarantine of an object, given by name or handle, and of those that share state with it.
+
+    It continues with the same code from its last good state: the one before the call at fault, or, after a divergence,
+    the leader's. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
+
+    If the fault was found while the log was replayed, the answered calls from there on were kept, and are executed
+    first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+
+    Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
+    """
+    handle = target if isinstance(target, Handle) else get(target, ensemble=ensemble)
+    client, object_id = handle.concoord_attachment().client, handle.concoord_reference()[1]
+    if discard_calls and (count := client.call(DiscardCalls(object_id))):
+        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
+    client.call(Resume(object_id))
+    return handle
+
+
 class _RecoveredState(NamedTuple):
     """A state to start the new ensemble from."""
 
@@ -379,14 +400,14 @@ def recover(
     """Start the ensemble again from what is left, after a majority of the acceptors was lost for good. Never automatic.
 
     The state is that of the file ``source`` (from ``concoord.backup``), or else of the most advanced replica that is
-    alive, or has left with a ``fault``, as replicas do before a slot that kills them. **What was acknowledged after
+    alive, or has left with a ``fault``, such as a failed disk. **What was acknowledged after
     that state is lost**; a warning says at which slot it ends. The old ensemble is stopped; its data, if it had
     ``storage``, stay on disk. The new one has another id: handles must be fetched again, old sessions end within
     ``session_ttl_s`` and release what they held, and fencing tokens are higher than all earlier ones. ``settings`` are
     as for ``init``; without any, the old ensemble's apply.
 
-    Without a ``source``, raises ConfigurationError if the ensemble needs no recovery, if nothing is left of it, or if
-    its replicas have diverged. **With a source it is always done**: even a healthy ensemble goes back to the state of
+    Without a ``source``, raises ConfigurationError if the ensemble needs no recovery, or if nothing is left of it.
+    **With a source it is always done**: even a healthy ensemble goes back to the state of
     the file, and the warning says how much further it was.
 
     After an interruption, by ``timeout_s`` or the death of this process, call it again. Without a ``source`` the state
@@ -500,12 +521,6 @@ def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s:
     if old is None:
         raise ConfigurationError(f"There is no ensemble called {name!r} to recover: give source=, a backup's file.")
     found = gather_status(old)
-    if found.has_diverged:
-        said = next(replica.fault for replica in found.replicas if replica.has_diverged)
-        raise ConfigurationError(
-            f"The replicas of {name!r} have diverged, so no state that is left is known to be right: give source=, a "
-            f"backup's file. What they say: {said}"
-        )
     if found.is_healthy and not records.find_holder(name).is_ending:  # Otherwise it is being stopped.
         raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
     return _furthest_state(old, found, until_s)

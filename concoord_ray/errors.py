@@ -37,6 +37,14 @@ class NotDeterministic(ConcoordError):
     """A replicated method would not give the same result on every replica."""
 
 
+class Quarantined(ConcoordError):
+    """The object's code has crashed, hung or diverged, or its state cannot be loaded; the message says which.
+
+    The call was not executed, or waits no more. Other objects are not affected. A retry fails in the same way until
+    ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.
+    """
+
+
 class SessionExpired(ConcoordError):
     """This process was silent for longer than the session TTL, or an operator has ended its session.
 
@@ -78,7 +86,14 @@ class Unauthorized(ConcoordError):
 
 
 class FrameTooLarge(ConcoordError):
-    """An argument, result or message is larger than ``max_frame_bytes``. Nothing was sent."""
+    """An argument or message is larger than ``max_frame_bytes``, and the call was not executed; or see the subclass."""
+
+
+class ResultTooLarge(FrameTooLarge):
+    """The call **was executed**, and its changes stay, but its result is larger than ``max_frame_bytes``, and is lost.
+
+    A retry executes the method again.
+    """
 
 
 class ProtocolViolation(ConcoordError):

@@ -25,7 +25,7 @@ from concoord_ray.cluster.restart import (
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Joined, Member, Role, View
-from concoord_ray.roles.apply import find_crash_guard
+from concoord_ray.storage.files import HAS_BEGUN
 from concoord_ray.roles.directory import MemberReport
 from concoord_ray.storage.durable import FILE_NAME
 from tests.storage.pieces import flip, opened
@@ -73,7 +73,7 @@ def test_judge_reports_data_without_a_manifest_as_incomplete(tmp_path: Path) -> 
 
 def test_judge_reports_a_replica_whose_acceptor_was_deleted(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    find_crash_guard(ENSEMBLE, 0, disk.save(0)).close()
+    (disk.save(0) / HAS_BEGUN).touch()
     assert ENSEMBLE in judge(str(tmp_path), NAME, finds(disk))[1]
     with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE):
         pass

@@ -30,6 +30,7 @@ SUBCOMMANDS = {
     "ls": "operate",
     "ps": "operate",
     "inspect": "operate",
+    "resume": "operate",
     "resize": "operate",
     "backup": "operate",
     "recover": "operate",

@@ -60,6 +60,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_ls,
         _add_ps,
         _add_inspect,
+        _add_resume,
         _add_resize,
         _add_backup,
         _add_recover,
@@ -186,7 +187,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": status.name, "id": status.id, "epoch": status.epoch}
     fields["voters"] = status.voters
     fields["has_quorum"] = status.has_quorum
-    fields["has_diverged"] = status.has_diverged
+    fields["quarantined"] = msgspec.to_builtins(status.quarantined)
     fields["problem"] = problem_of(status) or None
     fields["faults"] = faults_of(status)
     fields["leader"] = None if status.leader is None else plain(status.leader)
@@ -208,7 +209,7 @@ def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:
 
 
 def faults_of(status: EnsembleStatus) -> list[str]:
-    """Return the faults of members, those that cannot serve first. A fault that several have is listed once."""
+    """Return the faults of members, each once and those that cannot serve first; then the quarantined objects."""
     faulty: dict[str, list[str]] = {}
     for member in sorted(_members(status), key=lambda member: member.alive):
         faults = [member.fault] if member.fault else []
@@ -218,14 +219,12 @@ def faults_of(status: EnsembleStatus) -> list[str]:
             faults.append("began without memory, and does not vote before a view change")
         for fault in faults:
             faulty.setdefault(fault, []).append(f"{member.role} {member.index}")
-    return [f"{', '.join(who)}: {fault}" for fault, who in faulty.items()]
+    return [f"{', '.join(who)}: {fault}" for fault, who in faulty.items()] + list(map(str, status.quarantined))
 
 
 def problem_of(status: EnsembleStatus) -> str:
     """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
     recover = "concoord recover" + ("" if status.name == ensemble.DEFAULT_ENSEMBLE else f" --name {status.name}")
-    if status.has_diverged:
-        return f"THE REPLICAS HAVE DIVERGED, no call is answered. Go back to a backup: {recover} --source FILE"
     if not status.has_quorum:
         return (
             "NO MAJORITY of acceptors votes, no call is executed. Bring the others back: what is known of them stands "
@@ -251,8 +250,6 @@ def state_of(member: MemberStatus) -> str:
     """Return the state of a member in a few words."""
     if not member.alive:
         return "does not answer" if member.fault is None else "cannot serve"
-    if member.has_diverged:
-        return "has diverged"
     if member.executing is not None:
         return "is busy"
     if member.role == "replica":
@@ -277,12 +274,42 @@ def _add_ls(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _ls(options: argparse.Namespace) -> int:
     """Print the names of the ensembles, or of the objects of one."""
     connect(options.address)
-    show(options, partial(_names, options.name), lambda names: "\n".join(map(printable, names)))
+    show(options, partial(_names, options.name), _names_as_text, list)
     return 0
 
 
-def _names(name: str | None) -> list[str]:
-    return records.plan_names() if name is None else ensemble.list_objects(ensemble=name)
+def _names(name: str | None) -> dict[str, bool]:
+    """Return the names, each with whether it is quarantined."""
+    if name is None:
+        return dict.fromkeys(records.plan_names(), False)
+    names = ensemble.list_objects(ensemble=name)
+    quarantined = {each.name for each in ensemble.status(name).quarantined}
+    return {each: each in quarantined for each in names}
+
+
+def _names_as_text(names: dict[str, bool]) -> str:
+    return "\n".join(printable(name) + "  (quarantined)" * is_quarantined for name, is_quarantined in names.items())
+
+
+def _add_resume(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    parser = subparsers.add_parser(
+        "resume",
+        parents=[anywhere],
+        help="end the quarantine of an object",
+        description="Let a quarantined object continue from its last good state, with the same code.",
+    )
+    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord status' shows it")
+    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.add_argument("--discard-calls", action="store_true", help="lose the answered calls that cannot be replayed")
+    parser.set_defaults(run=_resume)
+
+
+def _resume(options: argparse.Namespace) -> int:
+    """End the quarantine of one object."""
+    connect(options.address)
+    ensemble.resume(options.object, discard_calls=options.discard_calls, ensemble=options.name)
+    print(f"{options.object!r} answers calls.")
+    return 0
 
 
 def _add_ps(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:

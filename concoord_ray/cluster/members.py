@@ -36,7 +36,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.roles.directory import MemberReport
-from concoord_ray.rsm.command import Resize
+from concoord_ray.rsm.command import Quarantine, Resize
 from concoord_ray.rsm.snapshot import header as snapshot_header
 
 logger = logging.getLogger(__name__)
@@ -419,13 +419,10 @@ class MemberStatus:
     is_leader: bool = False
     #: Replicas: the "object.method" that has been executing for longer than a second, if any.
     executing: str | None = None
-    #: The member's fault, if known. If it is not alive, usually its disk. If replicas are alive, the fault is in their
-    #: common state: either the replicas have diverged and no state has a majority; or an object holds something that
-    #: cannot be in a snapshot, so that a lost replica may not come back. The text then names the object and where in it
-    #: the thing is.
+    #: The member's fault, if known. If it is not alive, usually its disk. A replica that is alive either cannot execute
+    #: a slot; or an object holds something that cannot be in a snapshot, so that a lost replica may not come back. The
+    #: text names the object.
     fault: str | None = None
-    #: Replicas: they have diverged, and answer no call.
-    has_diverged: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -444,6 +441,8 @@ class EnsembleStatus:
     gateways: tuple[MemberStatus, ...]
     #: Number of acceptors in the view, None before the first view. More may run during a resize.
     voters: int | None = None
+    #: The objects whose calls raise ``Quarantined``.
+    quarantined: tuple[Quarantine, ...] = ()
 
     @property
     def has_quorum(self) -> bool:
@@ -452,14 +451,9 @@ class EnsembleStatus:
         return 2 * sum(a.alive and a.in_view for a in self.acceptors) > voters
 
     @property
-    def has_diverged(self) -> bool:
-        """Whether every call fails with ``Diverged``, because no replica state has a majority."""
-        return any(replica.has_diverged for replica in self.replicas)
-
-    @property
     def is_healthy(self) -> bool:
-        """Whether calls are executed: there is a leader and a quorum, and the replicas agree."""
-        return self.leader is not None and self.has_quorum and not self.has_diverged
+        """Whether calls are executed: there is a leader and a quorum. Single objects may be ``quarantined``."""
+        return self.leader is not None and self.has_quorum
 
 
 def gather_status(plan: Plan) -> EnsembleStatus:
@@ -470,6 +464,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     reports, faults = actors.describe(plan, [*members, *found])
     views = [report.view for key, report in reports.items() if key[0] is Role.REPLICA and report.view is not None]
     tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
+    furthest = max(reports.values(), key=lambda report: (report.is_leader, report.applied_slot), default=None)
     unsaved = None if tried_last is None else tried_last.unsaved or None
     view = max(views, key=lambda view: view.epoch, default=None) or records.find_view(plan)
     statuses = [
@@ -501,6 +496,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         registries=of(Role.REGISTRY),
         gateways=tuple(gateways),
         voters=None if view is None else len(view.acceptors),
+        quarantined=() if furthest is None else furthest.quarantined,
     )
 
 
@@ -529,8 +525,7 @@ def _member_status(
         applied_slot=report.applied_slot if is_replica else None,
         is_leader=report.is_leader,
         executing=report.executing or None,
-        fault=report.halted or fault,
-        has_diverged=bool(report.halted),
+        fault=report.stopped or fault,
     )
 
 

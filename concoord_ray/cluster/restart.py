@@ -48,7 +48,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles.apply import EXECUTING
+from concoord_ray.storage.files import HAS_BEGUN
 from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.storage.durable import Manifest, Votes, read_votes, set_aside
 from concoord_ray.storage.files import (
@@ -536,7 +536,7 @@ class _DataReader:
                 replicas[index] = max(map(slot_of, snapshots), default=NO_SNAPSHOT)
                 may_have_begun |= not all(map(is_seed, snapshots))
                 # A replica makes this file once the first view is decided; then its acceptor's directory was deleted.
-                may_have_begun |= not acceptors and any((place / EXECUTING).exists() for place in places)
+                may_have_begun |= not acceptors and any((place / HAS_BEGUN).exists() for place in places)
         may_have_begun |= bool(self._in_use or self._faults)
         return NodeData(self._directory.name, acceptors, replicas, may_have_begun, tuple(self._in_use), self._faults)
 

@@ -43,7 +43,7 @@ from concoord_ray.paxos.messages import Member
 
 
 #: Increase it with every change to frames, handshake or messages: peers of different versions refuse each other.
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 
 #: For example "3.11": pickled code and values cannot be exchanged between Python minor versions.
 PYTHON_MINOR = f"{sys.version_info.major}.{sys.version_info.minor}"

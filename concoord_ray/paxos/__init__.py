@@ -33,7 +33,7 @@ Elections:
   off does not depose a working leader.
 - P11. A leader that has not heard from a majority of acceptors for an election timeout steps down. Heartbeats between
   replicas do not show whether it reaches the acceptors.
-- P12. Heartbeats and elections do not wait for user code that may be slow: it runs on the apply thread. If a slow
+- P12. Heartbeats and elections do not wait for user code that may be slow: it runs in another process. If a slow
   method looked like a dead leader, each successor would execute it and be deposed too.
 
 Truncation:

@@ -20,6 +20,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
+from concoord_ray.rsm.command import Quarantine
 from concoord_ray.storage.files import directory_of
 
 
@@ -86,8 +87,10 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     executing: str = ""
     #: Replicas with storage: the effects of every slot below this one are on disk.
     durable_slot: int = 0
-    #: Replicas: why they answer no calls, because the states of all have diverged; else empty.
-    halted: str = ""
+    #: Replicas: the fault at which their executor waits; else empty.
+    stopped: str = ""
+    #: Replicas: the quarantined objects. Registries are not told them.
+    quarantined: tuple[Quarantine, ...] = ()
     #: Replicas: why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
     unsaved: str = ""
     tried_slot: int = 0

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Protocol
 
+from msgspec.structs import replace
+
 from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, Target
@@ -54,9 +56,6 @@ _FORGET_AFTER_S = 60.0
 _REGISTRY = Role.REGISTRY
 #: Interval of checks whether a data directory was released.
 _LOOK_EVERY_S = 1.0
-#: Pause of a replica before it tries a poison slot again, and the most calls that its error names.
-POISON_RETRY_S = 30.0
-_NAMED_CALLS = 8
 
 
 class FailStop:
@@ -174,7 +173,7 @@ class Node:
         self._tick_interval_s = tick_interval_s
         self._tasks: list[asyncio.Task[None]] = []
         #: The fault for which the role has left the ensemble, if any.
-        self.fault: StorageError | PoisonSlot | None = None
+        self.fault: StorageError | None = None
         self._leaving: asyncio.Task[None] | None = None
 
     @property
@@ -205,23 +204,22 @@ class Node:
     def end(self, error: BaseException) -> None:
         """End the process after an error that the role must not survive; Ray restarts it.
 
-        A disk fault, or a slot that kills processes, will persist for a while. Then the role leaves the ensemble at
-        once, which others see, but the process ends only after ``disk_retry_s`` or ``POISON_RETRY_S``, to limit the
-        rate of restarts.
+        A disk fault will persist for a while. Then the role leaves the ensemble at once, which others see, but the
+        process ends only after ``disk_retry_s``, to limit the rate of restarts.
         """
-        if not isinstance(error, (StorageError, PoisonSlot)):
+        if not isinstance(error, StorageError):
             exit_broken(self.me, error)
         if self.fault is None:
             self.fault = error
             logger.critical("%s leaves: %s", self.me, error)
             self._leaving = asyncio.get_running_loop().create_task(self._leave(error))
 
-    async def _leave(self, error: StorageError | PoisonSlot) -> None:
+    async def _leave(self, error: StorageError) -> None:
         try:
             await self.stop()
         except Exception:  # The process ends in any case, and that closes its connections.
             logger.exception("%s has not left as it should", self.me)
-        await asyncio.sleep(POISON_RETRY_S if isinstance(error, PoisonSlot) else self.boot.config.disk_retry_s)
+        await asyncio.sleep(self.boot.config.disk_retry_s)
         exit_broken(self.me, error)
 
     def own_report(self) -> MemberReport:
@@ -253,7 +251,7 @@ class Node:
         """Report to all registries now."""
         if self._place is None:
             return
-        report = encode(Report(self.own_report()))
+        report = encode(Report(replace(self.own_report(), quarantined=())))
         for registry in self._registries.values():
             self.links.send(registry, report)
 
@@ -378,36 +376,6 @@ def exit_broken(member: Member, error: BaseException) -> NoReturn:
     logger.critical("%s stops: %s", member, error, exc_info=error)
     logging.shutdown()
     os._exit(EXIT_BROKEN)
-
-
-class PoisonSlot(Exception):
-    """Raised instead of executing a slot in which successive processes of this replica have died."""
-
-    def __init__(self, slot: int, deaths: int, calls: Sequence[str]) -> None:
-        self.slot = slot
-        self._deaths = deaths
-        self._calls = calls
-        #: The newest snapshot on this node's disk, and the first slot that it does not have.
-        self.snapshot: tuple[Path, int] | None = None
-        super().__init__(slot, deaths, calls)
-
-    def __str__(self) -> str:
-        named = ", ".join(self._calls[:_NAMED_CALLS]) or "no call"
-        if len(self._calls) > _NAMED_CALLS:
-            named += f", and {len(self._calls) - _NAMED_CALLS} more"
-        if len(self._calls) != 1:
-            named += "; or it is a call that waited, and goes on there"
-        text = (
-            f"slot {self.slot} of the log is not executed, for {self._deaths} lives of this replica in a row have died "
-            f"while they executed it. In it: {named}. What ends its process (a crash in native code, os._exit, a lack "
-            f"of memory) ends that of every replica. It is tried again after {POISON_RETRY_S:g} s. The log cannot "
-            "leave it out: concoord.recover() begins again from the state before it, without this slot and those after "
-            "it."
-        )
-        if self.snapshot is not None:
-            path, slot = self.snapshot
-            text += f" Or give it source={str(path)!r}, of this node: what was executed from slot {slot} on is lost."
-        return text
 
 
 #: A value above this size is large.

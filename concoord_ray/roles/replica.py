@@ -2,7 +2,7 @@
 
 The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is under way it
 is proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one
-slot each. The acceptors' answers come to ``receive``, the decision goes to the apply thread, and ``_executed`` sends
+slot each. The acceptors' answers come to ``receive``, the decision goes to the supervisor, and ``_executed`` sends
 the replies over the connections that the service remembers.
 """
 
@@ -24,20 +24,20 @@ import msgspec
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
-from concoord_ray.paxos.log import Learner
+from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.apply import ApplyThread, find_crash_guard
+from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, PoisonSlot, begin_again_if_free
+from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reply, Request, ServiceMessage
+from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reading, Verdict, Reply, Request, ServiceMessage
 from concoord_ray.rsm.executor import Applied, Executor
-from concoord_ray.rsm.service import Reading, Service, ToClient
+from concoord_ray.rsm.service import Service, ToClient
 from concoord_ray.rsm.snapshot import SnapshotFailed, header
 from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
-from concoord_ray.storage.files import SnapshotFiles, open_furthest
+from concoord_ray.storage.files import HAS_BEGUN, SnapshotFiles, machine_faults, open_furthest
 
 logger = logging.getLogger(__name__)
 
@@ -56,16 +56,15 @@ class ReplicaRole:
         self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
         self._replies = Replies(self.node.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
-        self._apply_thread: ApplyThread | None = None
+        self._supervisor: Supervisor | None = None
         self._starting: asyncio.Task[None] | None = None
         self._coalescer = coalescer_of(asyncio.get_running_loop())
         self._flush_is_due = False
+        self._held: list[Decided] = []
         self._ticked_at_s = 0.0
         self._is_taking_snapshot = False
         #: The current snapshot only tests whether one can be taken.
         self._is_trial = False
-        #: The current snapshot is of a state that is known to be wrong.
-        self._taken_is_wrong = False
         #: After a failed snapshot, the next attempt waits until then: the state must change first.
         self._snapshot_not_before_s = 0.0
         self._was_leader = False
@@ -83,8 +82,11 @@ class ReplicaRole:
         if self._config.storage:
             self._snapshot_store = await asyncio.to_thread(SnapshotStore, self.node.boot, self.node.fail_stop)
         try:
+            self._supervisor = Supervisor(self.node.boot, self._executed, self.node.fail_stop)
             await self.node.start()
         except BaseException:  # Otherwise the next attempt, in this process too, would find its data in use.
+            if self._supervisor is not None:
+                self._supervisor.close()
             if self._snapshot_store is not None:
                 await self._snapshot_store.close()
             raise
@@ -92,8 +94,9 @@ class ReplicaRole:
 
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
-        if self._apply_thread is not None:
-            self._apply_thread.close()
+        if self._supervisor is not None:
+            self._supervisor.close()
+            self._supervisor = None
         if self._snapshot_store is not None:
             await self._snapshot_store.close()
         await self.node.stop()
@@ -117,17 +120,13 @@ class ReplicaRole:
             await self._snapshot_store.begin_with(snapshot)
 
     async def _begin(self) -> None:
-        boot, config = self.node.boot, self._config
+        config = self._config
         view = await self._discovery.view()
         self._has_view = True
         saved = await asyncio.to_thread(self._snapshot_store.newest) if self._snapshot_store is not None else None
-        directory = None if self._snapshot_store is None else self._snapshot_store.directory
-        crash_guard = await asyncio.to_thread(find_crash_guard, boot.ensemble, boot.index, directory)
         now_s = time.monotonic()
         rng = random.Random(self.node.me.incarnation)
         replica = Replica(self.node.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        executor = Executor(boot.ensemble, config, generation=boot.generation)
-        self._apply_thread = ApplyThread(executor, self._executed, self.node.fail_stop, crash_guard)
         self._service = Service(replica, config, now_s)
         start = saved if saved is not None else self._seed
         if start is not None:
@@ -190,17 +189,22 @@ class ReplicaRole:
     def tick(self, now_s: float) -> None:
         """See ``NodeOwner``."""
         self._ticked_at_s = now_s
-        if self._service is not None and not self._is_displaced:
-            self._service.tick(now_s)
-            self._service.flush(now_s, time.time_ns())
+        service, supervisor = self._service, self._supervisor
+        if service is None or supervisor is None:
+            return
+        if not service.replica.is_leader:
+            supervisor.drop_reads()
+        supervisor.tick(now_s)
+        if not self._is_displaced:
+            service.state.verdicts.stopped_at(supervisor.fault, now_s)
+            service.tick(now_s)
+            service.propose_verdicts(now_s, time.time_ns())
+            service.flush(now_s, time.time_ns())
             self._perform()
         self._take_snapshot()
 
     def broken(self, error: BaseException) -> None:
         """See ``NodeOwner``. Also called when the executor or the disk has failed. The other replicas go on."""
-        if isinstance(error, PoisonSlot) and self._snapshot_store is not None:
-            with contextlib.suppress(OSError):  # If the disk has failed too, name no snapshot.
-                error.snapshot = self._snapshot_store.newest_file()
         self.node.end(error)
 
     def report(self, report: MemberReport) -> MemberReport:
@@ -213,9 +217,10 @@ class ReplicaRole:
             view=service.replica.view,
             is_leader=service.replica.is_leader,
             applied_slot=service.applied_slot,
-            executing="" if self._apply_thread is None else self._apply_thread.executing(),
+            executing="" if self._supervisor is None else self._supervisor.executing,
             durable_slot=service.replica.truncation.durable_slot,
-            halted=service.state.halted,
+            stopped=str(service.state.verdicts.fault or ""),
+            quarantined=service.quarantined,
             unsaved=service.state.trials.failure,
             tried_slot=service.state.trials.seen_slot,
         )
@@ -250,8 +255,8 @@ class ReplicaRole:
 
     def _perform(self) -> None:
         """Carry out what the core has asked for since the last time, in order. This runs for every message."""
-        service, apply_thread = self._service, self._apply_thread
-        if service is None or apply_thread is None:
+        service, supervisor = self._service, self._supervisor
+        if service is None or supervisor is None:
             return
         replica = service.replica
         decisions: Sequence[Decided] = ()
@@ -262,14 +267,15 @@ class ReplicaRole:
                 self._peer_sender.send(outputs.send, time.monotonic())
                 self._coalescer.flush()  # The acceptors can begin while this step ends.
         if service.state.install is not None or service.state.discard_saved:
-            self._replace_state(service, apply_thread)
+            self._replace_state(service, supervisor)
+        if self._held or replica.learner.next_slot < replica.leader.adopted_below:
+            decisions = self._hold(decisions, replica)
         if decisions or service.readings.ready:
             reads, service.readings.ready = service.readings.ready, []
             if self._snapshot_store is not None:
                 for decided in decisions:
                     self._snapshot_store.schedule.logged(1, len(decided.value))
-            if apply_thread.execute(decisions, reads):
-                return  # ``_executed`` has done the rest.
+            supervisor.execute(decisions, reads)
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
@@ -280,14 +286,21 @@ class ReplicaRole:
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
             self._tell_standing(replica)
 
-    def _replace_state(self, service: Service, apply_thread: ApplyThread) -> None:
+    def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
+        """Keep a new leader from executing before it has learned all earlier slots, which may have verdicts."""
+        self._held += decisions
+        if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:
+            return ()
+        held, self._held = self._held, []
+        return held
+
+    def _replace_state(self, service: Service, supervisor: Supervisor) -> None:
         """Restore a snapshot that another replica has sent, and discard own ones whose state is known to be wrong."""
         if service.state.install is not None:
-            apply_thread.restore(service.state.install)
-            service.state.install = None
+            supervisor.restore(service.state.install)
+            service.state.install, self._held = None, []
         if service.state.discard_saved:
             service.state.discard_saved = False
-            self._taken_is_wrong = self._is_taking_snapshot
             if self._snapshot_store is not None:
                 self._snapshot_store.discard()
 
@@ -312,8 +325,8 @@ class ReplicaRole:
 
     def _take_snapshot(self) -> None:
         """Take a snapshot if one is needed, or due to be tried."""
-        service, apply_thread = self._service, self._apply_thread
-        if service is None or apply_thread is None:
+        service, supervisor = self._service, self._supervisor
+        if service is None or supervisor is None:
             return
         if self._snapshot_store is not None:
             service.replica.truncation.durable_slot = self._snapshot_store.schedule.durable_slot
@@ -321,7 +334,7 @@ class ReplicaRole:
             return
         if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial:
             self._is_taking_snapshot, self._is_trial = True, not is_needed
-            apply_thread.take_snapshot(self._snapshot_taken, lambda: service.replica.is_leader)
+            supervisor.take_snapshot(self._snapshot_taken)
 
     def _crowded(self, client: Member) -> None:
         if self._service is not None:
@@ -339,15 +352,14 @@ class ReplicaRole:
         is_due = self._snapshot_store is not None and self._snapshot_store.schedule.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
 
-    def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
+    def _snapshot_taken(self, taken: Snapshot | SnapshotFailed, fault: Verdict | None) -> None:
         self._is_taking_snapshot = False
-        if self._taken_is_wrong:  # Requests wait for a snapshot of the right state.
-            self._taken_is_wrong = False
+        if self._service is not None and self._service.state.is_wrong:  # Requests wait for the right state.
             self._perform()
             return
         if isinstance(taken, SnapshotFailed):
             self._snapshot_not_before_s = time.monotonic() + SNAPSHOT_RETRY_S
-            self._warn(str(taken))
+            self._snapshot_failed(taken, fault)
         waiting, self._snapshot_requests = self._snapshot_requests, []
         for slot, asked in waiting:
             if asked.done():
@@ -364,12 +376,18 @@ class ReplicaRole:
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
-    def _warn(self, failure: str) -> None:
-        """Handle a failed snapshot; log each failure once."""
-        if self._service is not None:
-            if failure != self._service.state.trials.failure:
-                logger.warning("%s: %s", self.node.me, failure)
-            self._service.state.failed(failure, time.monotonic())
+    def _snapshot_failed(self, error: SnapshotFailed, fault: Verdict | None) -> None:
+        """Log each failure once. Have its object quarantined if it has crashed or hung, or if the log is filling up."""
+        service, now_s = self._service, time.monotonic()
+        if service is None:
+            return
+        if str(error) != service.state.trials.failure:
+            logger.warning("%s: %s", self.node.me, error)
+        service.state.failed(str(error), now_s)
+        if fault is None and error.object_id and is_long(service.replica.learner.log_bytes, self._config):
+            fault = Verdict((error.object_id,), "__getstate__", f"has failed until the log was half full: {error}")
+        if fault is not None:
+            service.state.tell_leader(fault, now_s)
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         service = self._service
@@ -377,6 +395,8 @@ class ReplicaRole:
             return
         if applied is not None:
             service.executed(applied, time.monotonic())
+            if applied.verdicts and self._snapshot_store is not None:
+                self._snapshot_store.schedule.wanted_slot = applied.next_slot
         for reply in reads:
             service.answer(reply)
         self._perform()
@@ -411,17 +431,14 @@ class SnapshotStore:
     def newest(self) -> bytes | None:
         """Return the snapshot to start from, if any. Call it only after the first view is decided."""
         self._files.adopt_seed()
+        with machine_faults(self.directory):
+            (self.directory / HAS_BEGUN).touch()
         found = self._files.newest()
         if found is None:
             return None
         slot, data = found
         self.schedule.found(slot, len(data))
         return data
-
-    def newest_file(self) -> tuple[Path, int] | None:
-        """Return file and slot of the newest snapshot, intact or not."""
-        slot = self._files.reach
-        return None if slot < 0 else (self.directory / f"snapshot-{slot:020}", slot)
 
     async def begin_with(self, snapshot: bytes) -> None:
         """Write the ensemble's first snapshot. It must be on disk before the first view is decided."""

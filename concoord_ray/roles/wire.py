@@ -37,8 +37,9 @@ from concoord_ray.rsm.command import (
     Reply,
     Request,
     ServiceMessage,
+    Verdict,
 )
-from concoord_ray.rsm.digest import DigestReport, Halt, Reinstall
+from concoord_ray.rsm.digest import DigestReport, Reinstall
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):
@@ -58,7 +59,7 @@ class LeaseOver(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field=
 
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following,
-    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt,
+    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
     Report, Directory, AskDirectory, Watch, LeaseOver,
 ]  # fmt: skip

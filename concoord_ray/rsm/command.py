@@ -14,7 +14,12 @@ from typing import NamedTuple, Union
 
 import msgspec
 
-from concoord_ray.paxos.messages import is_stop_sign
+from concoord_ray.paxos.messages import Member, is_stop_sign
+
+#: ``Verdict.entry`` before the first entry of a slot, while timers fire; and after the last one.
+BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
+#: ``Verdict.slot`` of a fault in a read or a snapshot, until the leader proposes it.
+OUTSIDE_LOG = -1
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -29,6 +34,54 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     command: bytes
 
 
+class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A read that a leader has accepted and not answered."""
+
+    entry: Entry
+    #: Slots from this one on were stamped after the read arrived.
+    since_slot: int = -1
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
+    """A fault of user code. Once it is in the log, its objects are quarantined from before ``entry`` of ``slot`` on.
+
+    That slot may be earlier than the one that carries the verdict (Rule R21).
+    """
+
+    objects: tuple[int, ...]
+    method: str
+    #: What the method did, as in "crashed its process".
+    cause: str
+    slot: int = OUTSIDE_LOG
+    entry: int = BEFORE_ENTRIES
+    #: Whether the replica lacks code or data, which another replica, or this one before a restart, may have had.
+    is_missing_code: bool = False
+    #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
+    answered_below: int = 0
+    #: Whether that is likely, so that they are kept, and executed when the objects are resumed (Rule R22).
+    keeps_calls: bool = False
+    #: If the replicas have diverged: the one whose state all others take over.
+    source: Member | None = None
+
+    def __str__(self) -> str:
+        where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
+        return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
+
+
+class Quarantine(msgspec.Struct, frozen=True):
+    """A quarantined object. ``method`` and ``cause`` may be those of another one, with which it shares state."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    method: str
+    cause: str
+
+    def __str__(self) -> str:
+        name = f"#{self.object_id}" if self.name is None else repr(self.name)
+        return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
+
+
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value of one slot."""
 
@@ -40,6 +93,15 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
     #: all replicas, since the pickled sizes of equal results differ between them.
     crowded: tuple[int, ...] = ()
+    #: The leader had executed every slot below this one.
+    applied_below: int = 0
+    verdicts: tuple[Verdict, ...] = ()
+
+
+class _Outline(Batch, frozen=True):
+    """A batch whose entries stay encoded."""
+
+    entries: msgspec.Raw  # type: ignore[assignment]
 
 
 class MethodFlag(IntFlag):
@@ -285,6 +347,18 @@ class Keep(_Command, frozen=True, array_like=True, tag=17):
     last_session: int = 0
 
 
+class Resume(_Command, frozen=True, array_like=True, tag=19):
+    """End the quarantine of an object and its group. No effect on an object that is not quarantined."""
+
+    object_id: int
+
+
+class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
+    """Drop the calls that are kept for a quarantined object and its group. The result is their number."""
+
+    object_id: int
+
+
 Command = Union[
     OpenSession,
     CloseSession,
@@ -303,6 +377,8 @@ Command = Union[
     DescribeObject,
     EndSession,
     Keep,
+    Resume,
+    DiscardCalls,
 ]
 
 
@@ -438,6 +514,7 @@ encode_message = msgspec.msgpack.Encoder().encode
 encode_plain = encode_message
 decode_plain = msgspec.msgpack.Decoder().decode
 _decode_batch = msgspec.msgpack.Decoder(Batch).decode
+_decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 decode_command = msgspec.msgpack.Decoder(Command).decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
@@ -445,6 +522,11 @@ decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 def decode_batch(value: bytes) -> Batch:
     """Decode a slot's value. A stop-sign becomes a batch without entries that carries it."""
     return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_batch(value)
+
+
+def verdicts_in(value: bytes) -> tuple[Verdict, ...]:
+    """Return the verdicts in a slot's value, without decoding its entries."""
+    return () if is_stop_sign(value) else _decode_outline(value).verdicts
 
 
 #: The value that fills a gap in the log.

@@ -2,7 +2,7 @@
 
 Every replica sends digests of its replies and state to the leader, which compares them. A replica that a majority of
 all replicas contradicts restores a snapshot of the majority; a contradicted leader steps down first. Without a majority
-nobody can tell which state is right: the ensemble stops answering calls, and says why.
+the objects that differ are quarantined, and all take over the state of the leader, whose replies the callers have seen.
 
 A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by class
 and method; of each object; and of the rest (sessions, fencing tokens, time). Replicas that executed the same log have
@@ -34,7 +34,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from concoord_ray.paxos.messages import Member, View
-from concoord_ray.rsm.command import PLAIN_TYPES, Outcome, encode_plain
+from concoord_ray.rsm.command import PLAIN_TYPES, Outcome, Verdict, encode_plain
 from concoord_ray.rsm.context import is_out_of_memory
 
 logger = logging.getLogger(__name__)
@@ -472,21 +472,22 @@ class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field=
     sources: tuple[Member, ...]
 
 
-class Halt(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
-    """Leader to replica: no state has a majority. Answer every call with this error."""
-
-    text: str
-
-
 class Comparison:
     """The reports of all replicas, on the leader."""
 
     def __init__(self) -> None:
         self._by_slot: dict[int, dict[Member, DigestReport]] = {}
         self._told: set[tuple[int, Member]] = set()
+        self._void_to = 0
 
-    def add(self, replica: Member, report: DigestReport, view: View) -> list[tuple[Member, Reinstall | Halt]]:
-        """Add a replica's report; return the orders to send and their receivers, each once."""
+    def begin_after(self, slot: int) -> None:
+        """Ignore reports up to this slot: a verdict has settled, or changed, what they are about."""
+        self._void_to = max(self._void_to, slot)
+
+    def add(self, replica: Member, report: DigestReport, view: View) -> list[tuple[Member, Reinstall]] | Verdict:
+        """Add a replica's report. Return the orders for a minority, each once; a verdict if there is no majority."""
+        if report.slot <= self._void_to:
+            return []
         known = self._by_slot.setdefault(report.slot, {})
         known[replica] = report
         for slot in sorted(self._by_slot)[:-_REMEMBERED]:
@@ -497,13 +498,26 @@ class Comparison:
         if found is None:
             return []
         minority, text = found
-        orders: list[tuple[Member, Reinstall | Halt]] = []
-        sources = tuple(member for member in latest.values() if member not in minority)
-        for member in minority or latest.values():
-            if (report.slot, member) not in self._told:
-                self._told.add((report.slot, member))
-                order = Reinstall(report.slot, sources) if minority else Halt(text)
-                orders.append((member, order))
-        if orders:
+        if not minority:
             logger.critical("replicas have diverged: %s", text)
-        return orders
+            self.begin_after(report.slot)
+            return _verdict([known[member] for member in latest.values()])
+        sources = tuple(member for member in latest.values() if member not in minority)
+        wrong = [member for member in minority if (report.slot, member) not in self._told]
+        self._told.update((report.slot, member) for member in wrong)
+        if wrong:
+            logger.critical("replicas have diverged: %s", text)
+        return [(member, Reinstall(report.slot, sources)) for member in wrong]
+
+
+def _verdict(reports: Sequence[DigestReport]) -> Verdict:
+    """Return the verdict on the objects whose states or replies differ."""
+    replies = _not_in_all(each.replies for each in reports)
+    # Replicas that differ in which objects exist have sampled different ones.
+    sampled = set.intersection(*({each.object_id for each in report.objects} for report in reports))
+    states = {each.object_id for each in _not_in_all(each.objects for each in reports)} & sampled
+    objects = (states | {each.object_id for each in replies}) - {0}
+    suspects = replies or {each for each in reports[0].replies if each.object_id in objects}
+    methods = " or ".join(sorted(set(map(_method, suspects)))[:_NAMED]) or "a method"
+    cause = "is not deterministic: the replicas have diverged. Use concoord.now() and concoord.random(), and sort sets"
+    return Verdict(tuple(sorted(objects)), methods, cause)

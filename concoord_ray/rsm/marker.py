@@ -1,17 +1,15 @@
-"""The marker: which user code an executor is running, in memory that its replica can read after a crash or in a hang."""
+"""The marker: which user code an executor runs, in memory that its replica can read after a crash or in a hang."""
 
 from __future__ import annotations
 
 import struct
 from typing import Any, NamedTuple
 
-#: ``Position.entry`` before the first entry of a slot, while timers fire; and after the last one.
-BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
-#: ``Position.slot`` of reads and snapshots.
-OUTSIDE_LOG = -1
+from concoord_ray.rsm.command import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict
 
-_LAYOUT = struct.Struct("=4q96s")
+_LAYOUT = struct.Struct("=4q127s?")
 SIZE_BYTES = _LAYOUT.size
+_CAUSE_CHARACTERS = 1000
 
 
 class Position(NamedTuple):
@@ -25,6 +23,13 @@ class Position(NamedTuple):
     #: 0 if no user code runs.
     object_id: int
     method: str
+    #: Whether the garbage collector has interrupted it.
+    is_collecting: bool
+
+    def fault(self, cause: str, *, is_missing_code: bool = False) -> Verdict:
+        """Return a verdict that blames this run."""
+        cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
+        return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, is_missing_code)
 
 
 class Marker:
@@ -40,13 +45,21 @@ class Marker:
     def mark(self, object_id: int, method: str) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
         self._step += 1
-        _LAYOUT.pack_into(self.memory, 0, self._step, self.slot, self.entry, object_id, method.encode())
+        _LAYOUT.pack_into(self.memory, 0, self._step, self.slot, self.entry, object_id, method.encode(), False)
+
+    def collecting(self, *, is_running: bool) -> None:
+        """Record that the garbage collector starts or ends."""
+        self.memory[SIZE_BYTES - 1] = is_running
+
+    def position(self) -> Position:
+        """Return the last mark."""
+        return position_in(self.memory)
 
 
 def position_in(memory: Any) -> Position:
     """Return the last position that a marker has written."""
-    step, slot, entry, object_id, method = _LAYOUT.unpack_from(memory)
-    return Position(step, slot, entry, object_id, method.rstrip(b"\0").decode(errors="ignore"))
+    step, slot, entry, object_id, method, is_collecting = _LAYOUT.unpack_from(memory)
+    return Position(step, slot, entry, object_id, method.rstrip(b"\0").decode(errors="ignore"), is_collecting)
 
 
 #: This process's marker.

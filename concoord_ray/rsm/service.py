@@ -49,14 +49,17 @@ from concoord_ray.rsm.command import (
     Leading,
     NotLeader,
     Outcome,
+    Quarantine,
     Read,
+    Reading,
+    Verdict,
     Refusal,
     Reply,
     Request,
     ServiceMessage,
     encode_message,
 )
-from concoord_ray.rsm.digest import DigestReport, Halt, Reinstall
+from concoord_ray.rsm.digest import DigestReport, Reinstall
 from concoord_ray.rsm.executor import Applied, too_large
 from concoord_ray.rsm.transfer import StateKeeping, StateMessage
 
@@ -150,14 +153,6 @@ _FORGETTING = 0.9
 _AT_ONCE = 32
 _AT_ONCE_AT_FIRST = 8
 _READ_RESULTS_BYTES = 32 << 20
-
-
-class Reading(msgspec.Struct, frozen=True, gc=False):
-    """A read that a leader has accepted and not answered."""
-
-    entry: Entry
-    #: Slots from this one on were stamped after the read arrived.
-    since_slot: int = -1
 
 
 class _Round(msgspec.Struct, frozen=True, gc=False):
@@ -368,6 +363,7 @@ class Service:
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
         self.applied_slot = 0
+        self.quarantined: tuple[Quarantine, ...] = ()
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has something to propose, or reads to move on."""
@@ -417,7 +413,7 @@ class Service:
             self.replica.receive(source, message, now_s)
             if self.replica.leader.is_leading:  # No such answer begins a leadership, so nothing has changed.
                 return
-        elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt)):
+        elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict)):
             self.state.receive(source, message, now_s)
         else:
             self.replica.receive(source, message, now_s)
@@ -446,11 +442,7 @@ class Service:
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from a client or gateway."""
-        if self.state.halted and isinstance(message, (Request, Read)):
-            refusal = encode_message(Refusal(Diverged.__name__, self.state.halted))
-            entry = message.entry
-            self.to_clients.append((client, Reply(entry.session, entry.seq, Outcome.REFUSED, refusal)))
-        elif not self.replica.leader.is_leading:
+        if not self.replica.leader.is_leading:
             self._tell_standing(client)
         elif type(message) is Request or type(message) is Read:
             self._receive_call(client, message, now_s)
@@ -469,6 +461,10 @@ class Service:
         self._overfull = applied.crowded
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
+        if applied.quarantined is not None:
+            self.quarantined = applied.quarantined
+        if applied.verdicts:
+            self.state.obeyed(applied.verdicts, applied.next_slot, is_late=applied.is_late, now_s=now_s)
         if applied.opened or applied.ended or applied.digests:
             for session, ttl_ns in applied.opened:
                 self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
@@ -492,7 +488,7 @@ class Service:
             if self.readings.unanswered:
                 self.readings.answered(key, len(reply.payload))
             if len(reply.payload) > self._max_payload_bytes:
-                reply = self._too_large(reply.session, reply.seq, "its result", len(reply.payload))
+                reply = self._too_large(reply.session, reply.seq, "the result of this read", len(reply.payload))
             for client in route:
                 self.to_clients.append((client, reply))
 
@@ -503,8 +499,8 @@ class Service:
         self._ticked_at_s = now_s
         self.replica.time_ns = self._now_ns(now_s)
         self.replica.tick(now_s)
-        self._notice_leadership(now_s)
         self.state.tick(now_s)
+        self._notice_leadership(now_s)
         if self.replica.is_leader:
             self._expire_leases(now_s)
 
@@ -522,6 +518,11 @@ class Service:
             if self._reads_need_time():
                 self._propose((), now_s, wall_ns)
             self.readings.advance(now_s)
+
+    def propose_verdicts(self, now_s: float, wall_ns: int) -> None:
+        """Propose the verdicts that are due, even if the backlog or the log is full. Call it after ``tick``."""
+        if self.replica.is_leader and self._may_stamp() and (verdicts := self.state.verdicts.take_due(now_s)):
+            self._propose((), now_s, wall_ns, verdicts)
 
     def _is_connected(self, now_s: float) -> bool:
         """Return whether a majority of the acceptors answered recently.
@@ -569,9 +570,9 @@ class Service:
         refusal = Refusal(type(error).__name__, str(error))
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 
-    def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int) -> None:
+    def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()) -> None:
         self._stamped_ns = self._now_ns(now_s)
-        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull)
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, self.applied_slot, verdicts)
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
 
     def _now_ns(self, now_s: float) -> int:

@@ -8,18 +8,27 @@ for a while. The leader is asked last: it has other work.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Union
+
+from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.digest import Comparison, DigestReport, Halt, Reinstall
+from concoord_ray.rsm.digest import Comparison, DigestReport, Reinstall
+from concoord_ray.rsm.command import OUTSIDE_LOG, Verdict
+from concoord_ray.rsm.verdicts import Verdicts
 from concoord_ray.rsm.snapshot import header as snapshot_header
 
+logger = logging.getLogger(__name__)
+
+#: Election timeouts for which a replica that is out of step leaves the leadership to others.
+_OUT_OF_STEP_ELECTIONS = 3
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
 #: The same for a replica that has said that it is taking a snapshot.
@@ -44,7 +53,7 @@ SNAPSHOT_RETRY_S = 5.0
 _SMALL_BYTES = 1 << 20
 _PAUSE_S = 2.0
 
-StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt]
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict]
 
 
 class Snapshot(NamedTuple):
@@ -211,6 +220,7 @@ class SnapshotSchedule:
     - When an epoch has begun, since the disks must hold what happened before it until the next view change may come.
     - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
       start from such a disk alone.
+    - After a verdict, so that a restart does not run into its fault again.
 
     The leader takes part only if fewer than two other replicas can do it: pickling delays everything else.
     """
@@ -218,6 +228,8 @@ class SnapshotSchedule:
     def __init__(self, config: Config) -> None:
         #: The effects of every slot below this one are on disk.
         self.durable_slot = 0
+        #: A snapshot is due until ``durable_slot`` has reached this one.
+        self.wanted_slot = 0
         self._least_bytes = config.snapshot_log_bytes
         self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
         self._slot_bytes = config.snapshot_log_bytes // _LOG_SLOTS
@@ -244,7 +256,8 @@ class SnapshotSchedule:
             return False
         has_grown = self._log_bytes >= max(self._last_bytes, self._least_bytes)
         fills_up = self._value_bytes >= self._most_bytes  # Measured like the limit of the log.
-        return has_grown or fills_up or self.durable_slot < max(view.first_slot, replica.learner.first_slot)
+        needed_slot = max(view.first_slot, replica.learner.first_slot, self.wanted_slot)
+        return has_grown or fills_up or self.durable_slot < needed_slot
 
     def begin(self, slot: int, learner: Learner) -> bool:
         """Return whether to write a snapshot of this slot, taken for whatever reason, and record that writing begins.
@@ -324,6 +337,9 @@ class StateKeeping:
     there. While its state is wrong it does not lead, does not send or save its state, and what it saved before is set
     aside.
 
+    A replica also asks for a snapshot while its executor waits at a fault, which another may have survived; and when it
+    is **out of step**: it has executed calls that a verdict skips, or is not the source after a divergence (Rule R23).
+
     It does no I/O: its messages go to the replica's outputs.
     """
 
@@ -332,8 +348,11 @@ class StateKeeping:
         self.install: ChunkedBytes | None = None
         #: Whether saved snapshots must not be used any more, since they may be wrong too.
         self.discard_saved = False
-        #: Reason for answering no more calls; empty in normal operation.
-        self.halted = ""
+        self.verdicts = Verdicts(replica, config)
+        self._config = config
+        #: While this replica is out of step: the first slot that a snapshot must have reached, and since when; else 0.
+        self._in_step_from = 0
+        self._out_of_step_at_s = 0.0
         self._replica = replica
         #: Tells whether snapshots can be taken at all.
         self.trials = Trials()
@@ -347,8 +366,8 @@ class StateKeeping:
 
     @property
     def is_wrong(self) -> bool:
-        """Whether a majority contradicts this replica's state."""
-        return bool(self._right)
+        """Whether a majority contradicts this replica's state, or it is out of step."""
+        return bool(self._right or self._in_step_from)
 
     @property
     def wants_snapshot(self) -> bool:
@@ -386,11 +405,23 @@ class StateKeeping:
 
     def reached(self, report: DigestReport, now_s: float) -> None:
         """Send the executor's digests to the leader, which compares it."""
+        if not self._in_step_from:
+            self.tell_leader(report, now_s)
+
+    def tell_leader(self, message: DigestReport | Verdict, now_s: float) -> None:
+        """Send a finding to the leader, if there is one."""
         replica = self._replica
         if replica.is_leader:
-            self._compare(replica.me, report, now_s)
+            self.receive(replica.me, message, now_s)
         elif replica.election.leader is not None:
-            self._send_all([(replica.election.leader, report)])
+            self._send_all([(replica.election.leader, message)])
+
+    def obeyed(self, verdicts: Sequence[Verdict], next_slot: int, *, is_late: bool, now_s: float) -> None:
+        """Handle verdicts that were executed. ``is_late``: this replica had executed calls that one of them skips."""
+        self._comparison.begin_after(next_slot)
+        if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
+            self._in_step_from, self._out_of_step_at_s = next_slot, now_s
+            self._stand_aside(now_s)
 
     def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
         """Handle a message of another replica."""
@@ -405,6 +436,8 @@ class StateKeeping:
                 self.go_on_from(snapshot.data, now_s)
         elif isinstance(message, DigestReport):
             self._compare(source, message, now_s)
+        elif isinstance(message, Verdict):
+            self.verdicts.report(message)
         else:
             self._obey(message, now_s)
 
@@ -412,11 +445,13 @@ class StateKeeping:
         """Restore a snapshot, unless this replica's state is right and further."""
         replica, header = self._replica, snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
-        if replica.install(view, header.next_slot, now_s) or (self._right and replica.again_from(header.next_slot)):
+        is_stuck = self.is_wrong or self._stopped_slot() is not None
+        if replica.install(view, header.next_slot, now_s) or (is_stuck and replica.again_from(header.next_slot)):
             self.install = ChunkedBytes.of(snapshot)
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
-            self._right = ()
+            self._right, self._in_step_from = (), 0
+            self.verdicts.stopped_at(None, now_s)
             replica.election.is_barred = False
 
     def tick(self, now_s: float) -> None:
@@ -424,7 +459,13 @@ class StateKeeping:
         replica = self._replica
         self._source.tick(now_s)
         self._trial_is_due = self.trials.is_due(replica, now_s)
-        if not replica.is_behind and not self._right:
+        self.verdicts.tick(now_s)
+        if replica.is_leader and self.verdicts.is_survived():
+            replica.abdicate(now_s)
+        if self._in_step_from and not self._right:
+            self._lead_if_alone(now_s)
+        has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s  # A verdict comes sooner.
+        if not (replica.is_behind or self.is_wrong or (has_waited and self._stopped_slot() is not None)):
             self._sink.stop()
             return
         leader = replica.election.leader
@@ -432,32 +473,59 @@ class StateKeeping:
         sources = tuple(sorted(among, key=lambda peer: (peer == leader, peer.index)))
         self._send_all(self._sink.tick(self._above(), sources, now_s))
 
+    def _lead_if_alone(self, now_s: float) -> None:
+        """Let a replica that is out of step lead once no other has for a while. Its state is then the ensemble's."""
+        replica = self._replica
+        if replica.is_leader:
+            logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
+            self._in_step_from = 0
+            self.verdicts.report(Verdict((), "", "", source=replica.me))
+        elif replica.election.leader is not None:
+            self._out_of_step_at_s, replica.election.is_barred = now_s, True
+        elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:
+            replica.election.is_barred = False
+
+    def _stopped_slot(self) -> int | None:
+        """Return the slot that this follower cannot execute, if any."""
+        fault = self.verdicts.fault
+        return None if fault is None or fault.slot == OUTSIDE_LOG or self._replica.is_leader else fault.slot
+
     def _answer(self, source: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         if self.is_wrong:
             return of_no_use(pull.above)
-        log = self._replica.learner
-        return self._source.pull(source, pull, log.first_slot, log.next_slot, now_s)
+        log, fault = self._replica.learner, self.verdicts.fault
+        next_slot = log.next_slot if fault is None else self._replica.truncation.applied_slot
+        return self._source.pull(source, pull, log.first_slot, next_slot, now_s)
 
     def _above(self) -> int:
         """Return the slot that a useful snapshot must be beyond; any will do if this replica's state is wrong."""
-        return -1 if self._right else self._replica.learner.next_slot
+        if self.is_wrong:
+            return self._in_step_from - 1
+        stopped = self._stopped_slot()
+        return self._replica.learner.next_slot if stopped is None else stopped
 
     def _compare(self, replica: Member, report: DigestReport, now_s: float) -> None:
-        if self._replica.is_leader:
-            for to, order in self._comparison.add(replica, report, self._replica.view):
-                if to == self._replica.me:
-                    self._obey(order, now_s)
-                else:
-                    self._send_all([(to, order)])
+        if not self._replica.is_leader:
+            return
+        found = self._comparison.add(replica, report, self._replica.view)
+        if isinstance(found, Verdict):
+            self._comparison.begin_after(self._replica.leader.next_slot)
+            self.verdicts.report(replace(found, source=self._replica.me))
+            return
+        for to, order in found:
+            if to == self._replica.me:
+                self._obey(order, now_s)
+            else:
+                self._send_all([(to, order)])
 
-    def _obey(self, order: Reinstall | Halt, now_s: float) -> None:
-        if isinstance(order, Halt):
-            self.halted = order.text
-        else:
-            self._right = order.sources
-            self._source.drop()
-            self.trials.discard()
-            self._replica.election.is_barred = self.discard_saved = True
+    def _obey(self, order: Reinstall, now_s: float) -> None:
+        self._right, self.discard_saved = order.sources, True
+        self._stand_aside(now_s)
+
+    def _stand_aside(self, now_s: float) -> None:
+        self._source.drop()
+        self.trials.discard()
+        self._replica.election.is_barred = True
         if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
             self._replica.abdicate(now_s)
 

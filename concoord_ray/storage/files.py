@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOCK_NAME = "lock"
+#: An empty file that a replica creates once the first view is decided.
+HAS_BEGUN = "executing"
 #: How long to wait while other processes have all directories: one that was told to end may take a moment.
 _PATIENCE_S = 2.0
 _LOOK_AGAIN_S = 0.1

@@ -28,7 +28,7 @@ from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
-from concoord_ray.rsm.command import About, MethodFlag, ObjectInfo
+from concoord_ray.rsm.command import Quarantine, About, MethodFlag, ObjectInfo
 from concoord_ray.rsm.inspection import Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
 
 
@@ -83,28 +83,18 @@ def test_the_headline_reports_a_lost_majority() -> None:
     )
 
 
-def test_an_ensemble_with_diverged_replicas_is_not_healthy() -> None:
-    """No call is answered, though there is a leader, and a majority of acceptors votes."""
-    said = "The replicas 0 and 1 disagree at slot 1000"
-    wrong = member("replica", 0, applied_slot=1200, fault=said, has_diverged=True)
-    diverged = dataclasses.replace(STATUS, replicas=(wrong, LEADER))
-    assert STATUS.is_healthy
-    assert (diverged.has_quorum, diverged.has_diverged, diverged.is_healthy) == (True, True, False)
-    lines = status_as_text(diverged).splitlines()
-    assert lines[0] == (
-        "Ensemble 'default', epoch 0: THE REPLICAS HAVE DIVERGED, no call is answered. Go back to a backup: concoord "
-        "recover --source FILE"
-    )
-    assert lines_of(diverged, "replica")[0].startswith("replica 0 has diverged")
-    assert "replica 0: The replicas 0 and 1 disagree at slot 1000" in lines
-    assert status_as_plain(diverged)["has_diverged"] is True
+def test_a_quarantined_object_is_shown_and_the_ensemble_stays_healthy() -> None:
+    status = dataclasses.replace(STATUS, quarantined=(Quarantine(3, "board", "Board", "Board.draw", "crashed"),))
+    assert status.is_healthy
+    assert status_as_text(status).splitlines()[-1] == "Board 'board' is quarantined: Board.draw crashed."
+    assert status_as_plain(status)["quarantined"][0]["name"] == "board"
 
 
 def test_a_failed_snapshot_is_shown_and_the_ensemble_stays_healthy() -> None:
     follower = member("replica", 0, applied_slot=1200, fault="No snapshot because of Jobs, object 3: self.turn")
     leader = dataclasses.replace(LEADER, fault=follower.fault)
     unsaved = dataclasses.replace(STATUS, replicas=(follower, leader), leader=leader)
-    assert (unsaved.has_diverged, unsaved.is_healthy) == (False, True)
+    assert unsaved.is_healthy
     assert lines_of(unsaved, "replica")[0].startswith("replica 0 follows")
     said = "replica 0, replica 1: No snapshot because of Jobs, object 3: self.turn"
     assert said in status_as_text(unsaved).splitlines()
@@ -138,7 +128,7 @@ def test_the_columns_are_aligned() -> None:
 
 def test_json_has_every_field_by_its_name() -> None:
     told = json.loads(json.dumps(status_as_plain(STATUS)))
-    said = {"has_quorum", "has_diverged", "problem", "faults"}
+    said = {"has_quorum", "problem", "faults"}
     assert set(told) == {field.name for field in dataclasses.fields(EnsembleStatus)} | said
     assert set(told["leader"]) == {field.name for field in dataclasses.fields(MemberStatus)} | {"state"}
     assert told["leader"]["address"] == "192.0.2.1:4001"

@@ -154,35 +154,3 @@ def test_init_refuses_an_ensemble_whose_recovery_was_interrupted(
     again = own_ensemble(old.name, storage=str(tmp_path))
     assert again.id == old.id
     assert concoord.get("c", ensemble=old.name).getvalue() == 1
-
-
-class ClockState:
-    """Has a different state on each replica."""
-
-    def __init__(self) -> None:
-        self.at_ns = 0
-
-    def look(self) -> None:
-        self.at_ns = time.time_ns()
-
-
-def test_a_diverged_ensemble_is_reported_and_recovered_only_from_a_backup(
-    own_ensemble: MakeEnsemble, tmp_path: Path
-) -> None:
-    ensemble = own_ensemble("diverged", acceptors=1, replicas=2, checkpoint_interval_slots=20)
-    concoord.Counter.options(name="c", ensemble=ensemble.name).remote(5)
-    concoord.backup(tmp_path / "backup", ensemble.name)
-    clock = concoord.replicated(determinism="ignore")(ClockState).options(ensemble=ensemble.name).remote()
-    with pytest.raises(concoord.Diverged):
-        [clock.look() for _ in range(1000)]
-    until(lambda: concoord.status(ensemble.name).has_diverged)
-    status = concoord.status(ensemble.name)
-    assert not status.is_healthy
-    (said, *_) = [replica.fault for replica in status.replicas if replica.fault is not None]
-    assert "ClockState" in said
-    assert "HAVE DIVERGED" in status_as_text(status)
-    with pytest.raises(concoord.ConfigurationError, match=r"diverged.*source=.*ClockState"):
-        concoord.recover(ensemble.name)
-    new = concoord.recover(ensemble.name, source=tmp_path / "backup")
-    assert new.status().is_healthy
-    assert concoord.get("c", ensemble=new.name).getvalue() == 5

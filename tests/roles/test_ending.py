@@ -14,9 +14,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import OutcomeUnknown, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Decided, Member, Role
-from concoord_ray.roles import apply as apply_module
 from concoord_ray.roles import node as nodes
-from concoord_ray.roles.apply import ApplyThread, Child
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, Report
 from concoord_ray.roles.node import FailStop, Node
 from concoord_ray.roles.replica import ReplicaRole
@@ -129,52 +127,6 @@ def test_a_failed_background_task_ends_the_role_but_a_cancelled_one_does_not() -
     told: list[BaseException] = []
     asyncio.run(scenario())
     assert list(map(str, told)) == ["work", "the state is whole"]
-
-
-# Helpers of a replica.
-
-
-def test_a_failed_callback_of_the_apply_thread_ends_the_replica() -> None:
-    async def scenario() -> None:
-        apply_thread = ApplyThread(Executor("here"), fail, FailStop(told.append))
-        apply_thread._handed_over = 1  # As if something slow were before it: on the thread.
-        apply_thread.execute([Decided(0, NOOP)], [])
-        await until(lambda: bool(told))
-        apply_thread.close()
-
-    def fail(*_: object) -> None:
-        raise Bug("with the result")
-
-    told: list[BaseException] = []
-    asyncio.run(scenario())
-    assert list(map(str, told)) == ["with the result"]
-
-
-@pytest.mark.parametrize("error", [MemoryError("no room"), RuntimeError("can't start new thread"), None])
-def test_a_lost_snapshot_of_a_child_ends_the_replica(error: Exception | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The replica would wait for the snapshot for ever, and take no other: the log would never be dropped."""
-
-    def collect(child: Child) -> ChunkedBytes:
-        made = really_collect(child)
-        if error is not None:
-            raise error
-        return made
-
-    async def scenario() -> None:
-        apply_thread = ApplyThread(Executor("here"), lambda *_: None, FailStop(told.append))
-        apply_thread.take_snapshot(taken, lambda: True)
-        await until(lambda: bool(told))
-        apply_thread.close()
-
-    def taken(_: object) -> None:
-        raise Bug("with the snapshot")
-
-    really_collect = Child.collect
-    monkeypatch.setattr(apply_module, "_BRIEF_S", -1.0)
-    monkeypatch.setattr(Child, "collect", collect)
-    told: list[BaseException] = []
-    asyncio.run(scenario())
-    assert list(map(str, told)) == [str(error or "with the snapshot")]
 
 
 # A client.

@@ -49,10 +49,12 @@ class FakeConnection:
         """Do nothing; the test ends the connection."""
 
 
-class FakeApplyThread:
-    """Stands for the apply thread, and executes nothing."""
+class FakeSupervisor:
+    """Stands for the supervisor, and executes nothing."""
 
     def execute(self, *_: object) -> None: ...
+
+    tick = drop_reads = execute
 
 
 def replica() -> Any:
@@ -61,7 +63,7 @@ def replica() -> Any:
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.node.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
-    role._service, role._apply_thread, role._view = Service(core, Config(), now_s), FakeApplyThread(), view
+    role._service, role._supervisor, role._view = Service(core, Config(), now_s), FakeSupervisor(), view
     return role
 
 

@@ -8,8 +8,8 @@ from itertools import pairwise
 
 from concoord_ray.rsm.inspection import Inspection
 from tests.sim import models
-from tests.sim.history import Operation
-from tests.sim.invariants import Broken
+from tests.sim.history import Operation, Raised
+from tests.sim.invariants import Broken, Watch
 from tests.sim.linearizability import Undecided, check
 from tests.sim.locks_workload import LATCH
 from tests.sim.models import Model
@@ -121,6 +121,26 @@ class EveryJobIsDoneOnce:
             raise Broken(self, f"jobs are lost: {sorted(missing)}")
         if twice := [job for job, times in done.items() if times > 1]:
             raise Broken(self, f"jobs are done more than once: {twice}")
+
+
+class OnlyTheBugIsQuarantined:
+    """No other object is refused. The resumed one has each answered call once, and no refused call.
+
+    An answered call may be missing only if a verdict has said that one may be.
+    """
+
+    def check(self, operations: list[Operation], watch: Watch) -> None:
+        refused = [each for each in operations if each.result == Raised("Quarantined")]
+        if others := [each for each in refused if not each.object.startswith("buggy")]:
+            raise Broken(self, f"another object was quarantined: {others[0]}")
+        states = [each.result for each in operations if each.object == "buggy state" and isinstance(each.result, str)]
+        kept = Tally(" ".join(states).split())
+        adds = [each for each in operations if (each.object, each.op) == ("buggy", "add")]
+        if wrong := [each for each in adds if kept[each.args[0]] > (each not in refused)]:
+            raise Broken(self, f"a call has had more effect than its caller was told: {wrong[0]}")
+        is_declared = watch.is_flaky and any(each.answered_below and not each.keeps_calls for each in watch.verdicts)
+        if not is_declared and (lost := [each for each in adds if each.result is None and not kept[each.args[0]]]):
+            raise Broken(self, f"an answered call was undone in silence: {lost[0]}")
 
 
 class BarrierRoundsAreComplete:

@@ -22,6 +22,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles import node
 from concoord_ray.rsm.command import Resize
+from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
 from tests.sim.host import Crashed, Host, HostState
@@ -46,6 +47,7 @@ class FullStack(Cluster[Life]):
         )  # fmt: skip
         self.network = self._tcp
         self.record = Record()
+        self.watch.is_flaky = scenario.kind is Kind.FLAKY
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
         self._client_hosts = [self.world.host(f"client{index}") for index in range(scenario.clients)]
@@ -251,6 +253,8 @@ class FullStack(Cluster[Life]):
             Kind.THREADING: ThreadingScripts,
             Kind.LOCKS: LockScripts,
             Kind.GRANTS: GrantScripts,
+            Kind.BUGS: BugScripts,
+            Kind.FLAKY: FlakyScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

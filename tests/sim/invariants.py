@@ -34,7 +34,7 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
-from concoord_ray.rsm.command import Outcome, Reply
+from concoord_ray.rsm.command import Outcome, Reply, Verdict
 from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.wait_queue import Primitive
 from concoord_ray.threadingobject import (
@@ -392,14 +392,13 @@ class ExactlyOnce:
 
     def __init__(self) -> None:
         self.executed: dict[CallKey, int] = {}
-        self._by_replica: dict[tuple[Member, CallKey], int] = {}
         self.replies: dict[CallKey, list[bytes]] = {}
 
-    def check_executed(self, by: Member, key: CallKey, slot: int) -> None:
-        before = self._by_replica.get((by, key))
-        if before is not None:
-            raise Broken(self, f"{by} executed call {key} in slots {before} and {slot}")
-        self._by_replica[by, key] = slot
+    def check_executed(self, by: Member, key: CallKey, slot: int, before: set[CallKey]) -> None:
+        """``before`` are the calls that this executor has executed; a rollback begins another one."""
+        if key in before:
+            raise Broken(self, f"{by} executed call {key} again in slot {slot}")
+        before.add(key)
         known = self.executed.setdefault(key, slot)
         if known != slot:
             raise Broken(self, f"call {key} was executed in slot {known} and, by {by}, in slot {slot}")
@@ -445,6 +444,9 @@ class Watch:
         self.once = ExactlyOnce()
         self.grants = GrantsOnlyToWaiters()
         self.counts: Counter[str] = Counter()
+        self.verdicts: dict[Verdict, None] = {}
+        #: Whether user code fails by chance, so that replicas differ between a fault and its verdict.
+        self.is_flaky = False
         #: The time when the end of each session was first seen.
         self.ended_sessions_ns: dict[int, int] = {}
 
@@ -525,7 +527,7 @@ class Watch:
         for reply in replies:
             self.once.replied(by, reply)
             digest = zlib.crc32(reply.payload, zlib.crc32(repr((reply.session, reply.seq)).encode(), digest))
-        self.execution.check(by, slot, value, zlib.crc32(repr(state).encode(), digest))
+        self.execution.check(by, slot, value, zlib.crc32(repr(state).encode(), 0 if self.is_flaky else digest))
 
 
 def _ballot_of(vote: Promised | Accepted) -> Ballot:

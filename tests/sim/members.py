@@ -26,7 +26,7 @@ from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import Command, Entry, encode_message
-from concoord_ray.rsm.digest import Halt, Reinstall
+from concoord_ray.rsm.digest import Comparison
 from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.sessions import Answer, Session
 from concoord_ray.rsm.snapshot import SnapshotFailed
@@ -35,6 +35,11 @@ from concoord_ray.rsm.transfer import StateKeeping
 from concoord_ray.rsm.wait_queue import Primitive
 from concoord_ray.storage.durable import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.storage.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.roles.executor import _fault_of as real_fault_of
+from concoord_ray.rsm.quarantine import CannotExecute
+from concoord_ray.rsm.command import Verdict
+from concoord_ray.roles.process import ExecutorProcess
+from tests.sim.executors import SimulatedExecutor
 from tests.sim.disk import Saved
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process
@@ -186,6 +191,13 @@ class WatchedReplica(Replica):
             self._watch.installed(self.me, next_slot)
         return is_installed
 
+    def again_from(self, slot: int) -> bool:
+        reaches_back = super().again_from(slot)
+        if reaches_back:
+            self._watch.order.next_slots[self.me] = slot
+            self._watch.counts["snapshots after a fault"] += 1
+        return reaches_back
+
     def taken(self, outputs: Outputs) -> None:
         """Check the outputs that the role is about to carry out."""
         for send in outputs.send:
@@ -207,11 +219,14 @@ class CheckpointsAgree:
     """Replicas that execute the same log agree at every checkpoint, whatever they were restored from."""
 
 
-class WatchedState(StateKeeping):
+class WatchedComparison(Comparison):
     """Fails the run if a comparison of states finds a difference."""
 
-    def _obey(self, order: Reinstall | Halt, now_s: float) -> None:
-        raise Broken(CheckpointsAgree(), f"{Process.current.member} found that its state differs from the others'")
+    def add(self, *arguments: Any, **more: Any) -> Any:
+        found = super().add(*arguments, **more)
+        if found and not Process.current.watch.is_flaky:
+            raise Broken(CheckpointsAgree(), f"{Process.current.member} found that the states differ")
+        return found
 
 
 class WatchedExecutor(Executor):
@@ -220,7 +235,9 @@ class WatchedExecutor(Executor):
     def __init__(self, *arguments: Any, **more: Any) -> None:
         process = Process.current
         self._me, self._watch, self._scheduler = process.member, process.watch, process.host.scheduler
-        process.executor = self
+        #: False while a fork's state is rebuilt, and after a crash.
+        self.is_watched = False
+        self._executed: set[tuple[int, int]] = set()
         super().__init__(*arguments, **more)
 
     @property
@@ -228,25 +245,29 @@ class WatchedExecutor(Executor):
         """The sessions that have not ended."""
         return tuple(self._sessions)
 
-    def apply_batch(self, slot: int, batch: Any) -> None:
+    def apply_batch(self, slot: int, batch: Any, verdicts: Any = ()) -> None:
         before = len(self._applied.replies)
-        super().apply_batch(slot, batch)
+        super().apply_batch(slot, batch, verdicts)
+        if not self.is_watched:
+            return
         state = (self.time_ns, self.wall_ns, self._tokens, self._next_session, len(self._sessions))
         for session in self._applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
+        self._watch.verdicts.update(dict.fromkeys(batch.verdicts))
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self._applied.replies[before:], state)
 
     def snapshot(self, *arguments: Any) -> ChunkedBytes:
         from_s, until_s = Process.current.unsaved_s
-        if from_s <= self._scheduler.now_s < until_s:
+        if self.is_watched and from_s <= self._scheduler.now_s < until_s:
             self._watch.counts["failed snapshots"] += 1
             raise SnapshotFailed("an object holds what cannot be pickled")
         return super().snapshot(*arguments)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> Answer | None:
-        self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot)
-        self._watch.counts["commands"] += self._me.index == 0
+        if self.is_watched:
+            self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
+            self._watch.counts["commands"] += self._me.index == 0
         return super()._execute(session, entry, command)
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
@@ -254,6 +275,14 @@ class WatchedExecutor(Executor):
         is_answered = holder is not None and (seq in holder.answers or seq in holder.acknowledged)
         self._watch.grants.check(self._me, (session, seq), holder is not None, is_answered)
         super().granted(session, seq, primitive, grant)
+
+
+def _fault_of(error: BaseException) -> Verdict:
+    """Let a broken invariant, or a mistake of the package, end the run instead of quarantining an object."""
+    if not isinstance(error, (SnapshotFailed, CannotExecute)):
+        SimulatedExecutor.running = None
+        raise error
+    return real_fault_of(error)
 
 
 #: For ``process.simulated``.
@@ -265,7 +294,9 @@ WATCHED: dict[Any, Any] = {
     SnapshotFiles: WatchedSnapshots,
     Replica: WatchedReplica,
     Executor: WatchedExecutor,
-    StateKeeping: WatchedState,
+    Comparison: WatchedComparison,
+    ExecutorProcess: SimulatedExecutor,
+    real_fault_of: _fault_of,
 }
 
 

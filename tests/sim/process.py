@@ -31,7 +31,7 @@ from unittest.mock import patch
 from concoord_ray.client import caller, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import apply, replica
+from concoord_ray.roles import replica, supervisor
 from concoord_ray.rsm import transfer
 from concoord_ray.rsm.codec import ChunkedBytes
 from tests.sim.clock import Livelock, LocalTimer
@@ -440,20 +440,6 @@ class _Gc(_Patched):
     def collect(self) -> None: ...
 
 
-class _Child:
-    """A forked child that works on a copy of the process's memory. The work is done at once instead."""
-
-    def __init__(self, work: Callable[[], ChunkedBytes]) -> None:
-        self._made = work()
-
-    @staticmethod
-    def is_possible() -> bool:
-        return True
-
-    def collect(self) -> ChunkedBytes:
-        return self._made
-
-
 async def _bind(host: str, port: int) -> Any:
     return Process.current.tcp.bind(Process.current)
 
@@ -468,16 +454,12 @@ _REPLACED: dict[Any, Any] = {
     queue: _Queue(queue),
     queue.SimpleQueue: SimpleQueue,
     gc: _Gc(gc),
-    apply.Child: _Child,
     links._bind: _bind,
-    #: A simulated process dies between two slots, never in one.
-    apply.find_crash_guard: lambda *_: apply.CrashGuard(),
 }
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
 _TIMES = (
-    (apply, "_QUICK_CALL_S", 0.001),
-    (apply, "_INLINE_AFTER_RUNS", 3),
+    (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (caller, "ORDER_WAIT_S", 0.1),
     (gateway, "ORDER_WAIT_S", 0.1),

@@ -19,6 +19,7 @@ from tests.sim.final_checks import (
     NoFailureWithoutFaults,
     NoStaleTime,
     NothingIsLeftHeld,
+    OnlyTheBugIsQuarantined,
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import Broken
@@ -135,6 +136,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     NothingIsLeftHeld().check(operations)
     BarrierRoundsAreComplete().check(operations)
     EveryJobIsDoneOnce().check(operations)
+    OnlyTheBugIsQuarantined().check(operations, cluster.watch)
+    outcome.counts["verdicts"] = len(cluster.watch.verdicts)
     NoStaleTime().check(record)
     linearizable = Linearizable()
     linearizable.check(operations)

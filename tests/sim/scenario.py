@@ -40,10 +40,14 @@ class Kind(Enum):
     LOCKS = "locks"
     #: FULL with clients that take permits and jobs, and make new ones.
     GRANTS = "grants"
+    #: FULL beside an object whose methods crash and hang.
+    BUGS = "bugs"
+    #: BUGS that strike by chance.
+    FLAKY = "flaky"
 
     @property
     def has_clients(self) -> bool:
-        return self in (Kind.FULL, Kind.THREADING, Kind.LOCKS, Kind.GRANTS)
+        return self not in (Kind.PROTOCOL, Kind.STORAGE, Kind.THIN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,7 +153,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     durable = rng.random() < 0.5
-    calm = rng.random() < 0.04
+    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY)
     spares = 0 if calm else rng.choice((0, 0, 1))
     return Scenario(
         seed=seed,
@@ -377,6 +381,7 @@ def _whole(config: Config, rng: random.Random) -> Config:
         config,
         registries=rng.choice((1, 1, 2)),
         disk_retry_s=0.3,
+        method_timeout_s=0.3,
         withdrawal_grace_s=rng.choice((0.5, 3.0)),
     )
 

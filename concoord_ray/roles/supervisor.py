@@ -1,0 +1,399 @@
+"""Run a replica's executor in a child process, and roll it back when user code crashes or hangs (Rules R20 to R23).
+
+Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory until that changes.
+The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
+replays that log, up to the slot at fault. There it waits, for a verdict in the log or for another replica's snapshot.
+A rollback so needs no snapshot, no disk and no other replica.
+
+Snapshots are taken by a further copy, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from concoord_ray.paxos.messages import Decided
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.executor import (
+    PIECE_BYTES,
+    Execute,
+    Executed,
+    Failed,
+    Forked,
+    Piece,
+    Request,
+    Response,
+    Restore,
+    Save,
+    Saved,
+)
+from concoord_ray.roles.node import FailStop
+from concoord_ray.roles.process import ExecutorProcess
+from concoord_ray.rsm.codec import ChunkedBytes
+from concoord_ray.rsm.command import OUTSIDE_LOG, Reading, Reply, Verdict, verdicts_in
+from concoord_ray.rsm.executor import Applied
+from concoord_ray.rsm.marker import Position
+from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable, header
+from concoord_ray.rsm.transfer import Snapshot
+
+logger = logging.getLogger(__name__)
+
+#: The standby is renewed at this age, which bounds the time of a replay; or when the log kept for it has this size.
+_STANDBY_AGE_S = 1.0
+_STANDBY_LOG_BYTES = 32 << 20
+#: The limits of one job.
+_JOB_SLOTS = 512
+_JOB_BYTES = 4 << 20
+#: Execution time of a call before the status names it.
+_EXECUTING_REPORT_S = 1.0
+#: The most time that one tick counts for: if the whole machine stood still, the method did too.
+_LONGEST_TICK_S = 0.5
+#: The replica gives up after so many deaths in one slot that no user code is to blame for.
+_UNEXPLAINED_DEATHS = 8
+
+#: Gets a snapshot, or why there is none, with the fault if user code has crashed or hung.
+Taken = Callable[["Snapshot | SnapshotFailed", "Verdict | None"], None]
+
+
+class _Watchdog:
+    """Times the user code of a process, and tells which deaths it is to blame for."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.position: Position | None = None
+        self.running_s = 0.0
+        self._timeout_s = timeout_s
+        self._last_death: tuple[int, int] | None = None
+
+    def is_hung(self, process: ExecutorProcess, passed_s: float) -> bool:
+        """Return whether one run of user code has exceeded the timeout."""
+        before, at = self.position, process.position()
+        is_same = before is not None and before.step == at.step and (at.object_id != 0 or at.is_collecting)
+        self.position, self.running_s = at, self.running_s + passed_s if is_same else 0.0
+        return self.running_s > self._timeout_s
+
+    def blame(self, process: ExecutorProcess) -> Verdict | None:
+        """Return the fault of a process that has died or hangs; None if its work should be tried again.
+
+        One death proves nothing, since a busy process that somebody kills is always running something.
+        """
+        at, is_hung = process.position(), self.running_s > self._timeout_s
+        self.position, self.running_s = None, 0.0
+        if not at.object_id or at.is_collecting:  # Garbage may be any object's.
+            return None
+        if is_hung:
+            return at.fault(f"did not return within method_timeout_s={self._timeout_s:g}")
+        is_repeated, self._last_death = self._last_death == (at.slot, at.object_id), (at.slot, at.object_id)
+        return at.fault(process.cause_of_death()) if is_repeated else None
+
+    def forgive(self) -> None:
+        """Forget the last death, since its work has succeeded."""
+        self._last_death = None
+
+
+class _Snapshots:
+    """Takes one snapshot at a time, each in a copy of the executor that ends afterwards."""
+
+    def __init__(self, timeout_s: float) -> None:
+        #: Set while a snapshot is wanted.
+        self.taken: Taken | None = None
+        self.process: ExecutorProcess | None = None
+        self.watchdog = _Watchdog(timeout_s)
+        self._data = ChunkedBytes()
+        #: Objects that have failed a snapshot. Those that are quarantined are left out of the next.
+        self._unsavable: list[int] = []
+
+    def begin(self, process: ExecutorProcess) -> None:
+        """Have a copy of the executor take the snapshot."""
+        self.process = process
+        process.send(Save(self._unsavable))
+
+    def receive(self, process: ExecutorProcess, response: Response | None) -> None:
+        """Handle a response of the copy; None if it has died or hangs."""
+        if type(response) is Piece:
+            self._data.write(response.data)
+        elif type(response) is Saved:
+            self._unsavable = response.omitted
+            self.watchdog.forgive()
+            self.end(Snapshot(response.slot, self._data))
+        elif type(response) is Failed:
+            self.end(SnapshotFailed(response.fault.cause, *response.fault.objects[:1]))
+        elif (fault := self.watchdog.blame(process)) is not None:
+            text = f"No snapshot because {fault.method} of object {fault.objects[0]} {fault.cause}."
+            self.end(SnapshotFailed(text, fault.objects[0]), fault)
+        else:
+            self.abandon()
+
+    def end(self, result: Snapshot | SnapshotFailed, fault: Verdict | None = None) -> None:
+        """Deliver the result."""
+        if isinstance(result, SnapshotFailed) and result.object_id:
+            self._unsavable = sorted({*self._unsavable, result.object_id})
+        taken, self.taken = self.taken, None
+        self.abandon()
+        if taken is not None:
+            taken(result, fault)
+
+    def abandon(self) -> None:
+        """End the copy. A snapshot that is still wanted is taken by another."""
+        if self.process is not None:
+            self.process.kill()
+        self.process, self._data = None, ChunkedBytes()
+
+
+class Supervisor:
+    """The executor of one replica, with its standby and the log between them.
+
+    ``done`` gets the results of slots, None if a job had none, and of reads; a read that has to run again comes back
+    itself. The results of a slot are reported once, unless a verdict changes them.
+    """
+
+    def __init__(
+        self, boot: Boot, done: Callable[[Applied | None, list[Reply | Reading]], None], fail_stop: FailStop
+    ) -> None:
+        #: The fault that waits for a verdict. No read runs meanwhile, nor does its slot.
+        self.fault: Verdict | None = None
+        #: The "Class.method" that has been running for more than a moment, else empty.
+        self.executing = ""
+        self._boot = boot
+        self._done = done
+        self._receiver = partial(fail_stop.step, self._receive)
+        self._watchdog = _Watchdog(boot.config.method_timeout_s)
+        self._snapshots = _Snapshots(boot.config.method_timeout_s)
+        self._ticked_at_s = time.monotonic()
+        self._reads: list[Reading] = []
+        #: The values from the standby's slot on, and the verdicts on them.
+        self._log: list[bytes] = []
+        self._verdicts: list[Verdict] = []
+        self._standby_slot = 0
+        #: The executor's next slot. It is below ``_reported_slot`` during a replay.
+        self._next_slot = self._reported_slot = 0
+        #: The snapshot that is being restored, and the objects that have stopped earlier attempts, with the cause.
+        self._restoring: ChunkedBytes | None = None
+        self._skip: dict[int, str] = {}
+        self._deaths = 0
+        self._keeps_garbage = False
+        self._spawn()
+
+    def _spawn(self) -> None:
+        self._first = self._executor = ExecutorProcess(self._receiver)
+        self._executor.spawn(self._boot)
+        self._standby: ExecutorProcess | None = None
+        self._needs_standby = True
+        #: The time and the size of the log that the executor is ahead of the standby.
+        self._ahead_s, self._ahead_bytes = 0.0, 0
+        #: The executor's unanswered request: a job, the copy that it forks, or the snapshot that it restores.
+        self._pending: Execute | ExecutorProcess | ChunkedBytes | None = None
+
+    # Called by the role.
+
+    def execute(self, decisions: Sequence[Decided], reads: list[Reading]) -> None:
+        """Execute the next decided slots, then reads."""
+        for decided in decisions:
+            self._log.append(decided.value)
+            for verdict in verdicts_in(decided.value):
+                self._obey(verdict)
+        self._reads += reads
+        if self._pending is None:
+            self._advance()
+
+    def restore(self, snapshot: ChunkedBytes) -> None:
+        """Replace the state by a snapshot. The next decision must be that of its slot."""
+        is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
+        self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
+        self._log, self._verdicts, self.fault = [], [], None
+        self._restoring, self._skip = snapshot, {}
+        if is_used:
+            self.close()
+            self._spawn()
+        self._advance()
+
+    def take_snapshot(self, taken: Taken) -> None:
+        """Take a snapshot that has at least the slots reported so far."""
+        self._snapshots.taken = taken
+        self._advance()
+
+    def drop_reads(self) -> None:
+        """Forget the reads that have not started, since this replica does not lead any more."""
+        del self._reads[len(self._pending.reads) if type(self._pending) is Execute else 0 :]
+        if self.fault is not None and self.fault.slot == OUTSIDE_LOG:
+            self.fault = None
+
+    def tick(self, now_s: float) -> None:
+        """Stop user code that has run for too long, and renew the standby."""
+        passed_s, self._ticked_at_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S), now_s
+        watchdog, snapshots = self._watchdog, self._snapshots
+        if watchdog.is_hung(self._executor, passed_s):
+            self._receive(self._executor, None)
+        if snapshots.process is not None and snapshots.watchdog.is_hung(snapshots.process, passed_s):
+            self._receive(snapshots.process, None)
+        at = watchdog.position
+        self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
+        if self._ahead_bytes:
+            self._ahead_s += passed_s
+            if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
+                self._needs_standby = True
+                self._advance()
+
+    def close(self) -> None:
+        """End all processes."""
+        self._kill_executor()
+        if self._standby is not None:
+            self._standby.kill()
+        self._snapshots.abandon()
+        self._first.kill_all()
+
+    # Requests and responses.
+
+    def _advance(self) -> None:
+        """Send the executor its next request, if it is idle."""
+        if self._pending is not None:
+            return
+        if self._restoring is not None:
+            self._pending = self._restoring
+            self._executor.stream(_restoration(self._restoring, self._skip))
+        elif self._needs_standby or (self._snapshots.taken is not None and self._may_save()):
+            self._pending = self._executor.fork()
+        elif (job := self._next_job()) is not None:
+            self._pending = job
+            self._executor.send(job)
+
+    def _may_save(self) -> bool:
+        return self._snapshots.process is None and self._next_slot >= self._reported_slot
+
+    def _next_job(self) -> Execute | None:
+        first, end = self._next_slot - self._standby_slot, len(self._log)
+        if self._next_slot < self._reported_slot:
+            end = self._reported_slot - self._standby_slot
+        if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
+            end = min(end, self.fault.slot - self._standby_slot)
+        values, size_bytes = [], 0
+        for value in self._log[first : min(end, first + _JOB_SLOTS)]:
+            values.append(value)
+            size_bytes += len(value)
+            if size_bytes >= _JOB_BYTES:
+                break
+        self._ahead_bytes += size_bytes
+        reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
+        return Execute(values, self._verdicts, reads, self._keeps_garbage) if values or reads else None
+
+    def _receive(self, process: ExecutorProcess, response: Response | None) -> None:
+        """Handle a response; None if the process has died or hangs."""
+        if type(response) is Executed:
+            self._executed(response)
+        elif process is self._snapshots.process:
+            self._snapshots.receive(process, response)
+        elif process is self._standby:
+            self._standby, self._needs_standby = None, True
+        elif type(response) is Forked:
+            self._forked(response.pid)
+        elif type(response) is Failed:
+            self._failed(response.fault)
+        elif process is self._executor:
+            self._died()
+        self._advance()
+
+    def _executed(self, response: Executed) -> None:
+        applied, is_replay = response.applied, self._next_slot < self._reported_slot
+        self._pending = self._restoring = None
+        if applied is not None:
+            self._next_slot = applied.next_slot
+            if not is_replay:
+                self._reported_slot = applied.next_slot
+        if self._deaths and (response.replies or not is_replay):
+            self._deaths, self._needs_standby, self._keeps_garbage = 0, True, False
+            self._watchdog.forgive()
+        replies: list[Reply | Reading] = []
+        if response.replies:
+            replies = [reply or read for reply, read in zip(response.replies, self._reads, strict=False)]
+            del self._reads[: len(replies)]
+        self._done(None if is_replay else applied, replies)
+
+    def _forked(self, pid: int) -> None:
+        copy, self._pending = self._pending, None
+        assert isinstance(copy, ExecutorProcess)
+        if not pid or not copy.is_open:
+            copy.kill()
+            text = "The executor cannot fork: its node is short of memory or of processes."
+            logger.warning(text)
+            self._needs_standby, self._ahead_s = False, 0.0
+            self._snapshots.end(SnapshotFailed(text))
+            return
+        copy.pid = pid
+        if not self._needs_standby:
+            self._snapshots.begin(copy)
+            return
+        if self._standby is not None:
+            self._standby.kill()
+        del self._log[: self._next_slot - self._standby_slot]
+        self._verdicts = [each for each in self._verdicts if each.slot >= self._next_slot]
+        self._standby, self._standby_slot = copy, self._next_slot
+        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
+
+    # Faults.
+
+    def _died(self) -> None:
+        self._deaths += 1
+        self._keeps_garbage |= self._executor.position().is_collecting
+        fault = self._watchdog.blame(self._executor)
+        if fault is not None:
+            self._deaths = 1
+            self._failed(fault)
+        elif self._deaths >= _UNEXPLAINED_DEATHS:
+            raise RuntimeError(f"the executor process has died {self._deaths} times in a row, outside of user code")
+        else:
+            logger.warning("the executor process has ended; trying again from slot %d", self._standby_slot)
+            self._roll_back()
+
+    def _failed(self, fault: Verdict) -> None:
+        if not fault.objects:
+            raise (RuntimeError if self._restoring is None else SnapshotUnusable)(fault.cause)
+        logger.warning("the executor has stopped: %s", fault)
+        if self._restoring is not None:
+            if fault.objects[0] in self._skip:
+                raise SnapshotUnusable(f"The snapshot cannot be restored: {fault}")
+            self._skip[fault.objects[0]] = f"unpickling {fault.cause}"
+        else:
+            self.fault = fault
+        self._roll_back()
+
+    def _obey(self, verdict: Verdict) -> None:
+        """Apply a verdict at its slot. If that is too long ago, the executor reports it (Rule R23)."""
+        fault = self.fault
+        if verdict.slot < self._standby_slot:
+            return
+        self._verdicts = [*self._verdicts, verdict]
+        if fault is not None and (verdict.slot <= fault.slot or verdict.objects == fault.objects):
+            self.fault = None
+        started_below = self._next_slot + (len(self._pending.values) if type(self._pending) is Execute else 0)
+        if verdict.slot < started_below:
+            if self._standby is None:
+                return
+            self._snapshots.abandon()
+            self._roll_back()
+        self._reported_slot = min(self._reported_slot, verdict.slot)
+
+    def _roll_back(self) -> None:
+        """Replace the executor by its standby, or by a new process while there is no state to lose."""
+        if self._standby is not None:
+            self._kill_executor()
+            self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
+        elif self._restoring is not None or self._standby_slot == 0:
+            self.close()
+            self._spawn()
+        else:
+            raise RuntimeError("the executor process and its standby have both died")
+        self._next_slot = self._standby_slot
+
+    def _kill_executor(self) -> None:
+        self._executor.kill()
+        self._watchdog.position = None
+        if isinstance(self._pending, ExecutorProcess):
+            self._pending.kill()
+
+
+def _restoration(snapshot: ChunkedBytes, skip: dict[int, str]) -> Iterator[Request]:
+    for begin in range(0, len(snapshot), PIECE_BYTES):
+        yield Piece(snapshot.cut(begin, PIECE_BYTES))
+    yield Restore(skip)

@@ -1,0 +1,103 @@
+"""Executor processes in the simulator: the shipped ``RequestHandler``, which user code can crash and hang."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, ClassVar
+
+import msgspec
+
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.executor import Forked, Request, RequestHandler, Response, Save
+from concoord_ray.rsm.marker import MARKER, Position
+from tests.sim.process import Process
+
+_IDLE = Position(0, 0, 0, 0, "", False)
+
+
+class SimulatedExecutor:
+    """Stands for ``roles.process.ExecutorProcess``. A fork is the list of requests that led to the state."""
+
+    #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
+    running: ClassVar[SimulatedExecutor | None] = None
+
+    def __init__(self, receiver: Any) -> None:
+        self.pid = 0
+        self.is_open = True
+        self._receiver = receiver
+        self._process = Process.current
+        self._history: list[Request] = []
+        self._handler: RequestHandler | None = None
+        self._parent: SimulatedExecutor | None = None
+        self._position = _IDLE
+        self._hangs = False
+
+    def spawn(self, boot: Boot) -> None:
+        self._boot = boot
+        self._process.executor = self._own_handler().executor
+
+    def fork(self) -> SimulatedExecutor:
+        copy = SimulatedExecutor(self._receiver)
+        copy._boot, copy._history, copy._parent = self._boot, self._history.copy(), self
+        self._process.call_later(0.001, self._deliver, [Forked(1)])
+        return copy
+
+    def send(self, request: Request) -> None:
+        if type(request) is not Save:
+            self.stream([request])
+            return
+        assert self._parent is not None
+        responses: list[Response] = []
+        self._parent._own_handler().handle(request, responses.append)  # It has not moved since the fork.
+        self._process.call_later(self._process.lag_s(), self._deliver, responses)
+
+    def stream(self, requests: Iterable[Request]) -> None:
+        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(list(requests)), type=list[Request])
+        self._process.call_later(self._process.lag_s(), self._handle, sent)
+
+    def stop_here(self, *, hangs: bool) -> None:
+        """Crash or hang in the user code that runs. Whatever it goes on to do is not seen."""
+        if self._position is _IDLE:
+            self._position, self._hangs = MARKER.position(), hangs
+            self._process.executor.is_watched = False
+            self._process.watch.counts["hangs" if hangs else "crashes of user code"] += 1
+
+    def position(self) -> Position:
+        return self._position
+
+    def cause_of_death(self) -> str:
+        return "crashed its process"
+
+    def kill(self) -> None:
+        self.is_open = False
+
+    kill_all = kill
+
+    def _own_handler(self) -> RequestHandler:
+        if self._handler is None:
+            self._handler = RequestHandler(self._boot.ensemble, self._boot.config, self._boot.generation)
+            for request in self._history:
+                self._handler.handle(request, lambda _: None)
+            self._process.executor = self._handler.executor
+            self._process.executor.is_watched = True
+        return self._handler
+
+    def _handle(self, requests: list[Request]) -> None:
+        if not self.is_open:
+            return
+        handler = self._own_handler()
+        responses: list[Response] = []
+        self._history += requests
+        SimulatedExecutor.running = self
+        for request in requests:
+            handler.handle(request, responses.append)
+        SimulatedExecutor.running = None
+        if self._position is _IDLE:
+            self._process.call_soon_threadsafe(self._deliver, responses)
+        elif not self._hangs:
+            self._deliver([None])
+
+    def _deliver(self, responses: Iterable[Response | None]) -> None:
+        for response in responses:
+            if self.is_open:
+                self._receiver(self, response)
