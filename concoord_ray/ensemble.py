@@ -400,7 +400,7 @@ def recover(
     last = _last_state(old, name, source, until_s)
     head = snapshot_header(last.data)
     state = Executor(head.ensemble)
-    state.restore(last.data)  # Proves, before anything is stopped, that the state can be restored.
+    state.restore(last.data, load=False)  # Proves, before anything is stopped, that the snapshot can be read.
     config = old.config if old is not None and not settings else config_of(**settings)
     last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     known = (state.generation, 0 if old is None else old.generation, last_generation)

@@ -227,15 +227,17 @@ def test_a_pending_call_keeps_its_object(here: LocalEnsemble) -> None:
     assert objects(here) == []
 
 
-def test_a_deleted_lock_lives_on_in_the_conditions_that_use_it(here: LocalEnsemble) -> None:
+def test_a_lock_without_handles_lives_on_in_the_conditions_that_use_it(here: LocalEnsemble) -> None:
     lock = here.make(Lock)
     first, second = here.make(Condition, lock), here.make(Condition, lock)
     del lock
-    assert objects(here) == ["Condition", "Condition"]
+    assert objects(here) == ["Lock", "Condition", "Condition"]
     here.executor.restore(here.executor.snapshot())
     with first:
         assert second.acquire(blocking=False) is False
     assert second.acquire(blocking=False) is True
+    del first, second
+    assert objects(here) == []
 
 
 def test_a_pickled_handle_keeps_its_object_for_good(here: LocalEnsemble) -> None:

@@ -46,7 +46,7 @@ from concoord_ray.rsm.command import Batch, Entry, Reply, decode_batch
 from concoord_ray.rsm.executor import Applied, Executor
 from concoord_ray.rsm.objects import Kind
 from concoord_ray.rsm.service import Reading
-from concoord_ray.rsm.snapshot import Interrupted, SnapshotFailed
+from concoord_ray.rsm.snapshot import SnapshotFailed
 from concoord_ray.rsm.transfer import Snapshot
 
 T = TypeVar("T")
@@ -88,6 +88,10 @@ class _PendingSnapshot(NamedTuple):
 
 def _never() -> bool:
     return False
+
+
+class Interrupted(Exception):
+    """Stops a snapshot."""
 
 
 def _patience(seconds: float, is_over: Callable[[], bool]) -> Callable[[], None]:
@@ -197,7 +201,8 @@ class ApplyThread:
             try:
                 if Child.is_possible():
                     try:
-                        return Snapshot(slot, executor.snapshot(extra, _patience(_BRIEF_S, has_to_be_brief)))
+                        _patience(_BRIEF_S, has_to_be_brief)()
+                        return Snapshot(slot, executor.snapshot(extra))
                     except Interrupted:
                         with contextlib.suppress(OSError):  # If there is no memory for a child, the calls have to wait.
                             return _PendingSnapshot(slot, Child(lambda: executor.snapshot(extra)))

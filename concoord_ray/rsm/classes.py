@@ -1,9 +1,9 @@
-"""Identity of user classes: the same code is the same class, whichever process sends it.
+"""Which code is sent by value, and its versions: the same code has the same version, whichever process sends it.
 
-A class that is not installed is sent to the ensemble by value. Every process that imports its module, runs its script
-or reruns a notebook cell has its own class object, and Ray may have copied that once more for a worker. Replicas treat
-all of these as one class if they have the same ``Version``: a digest of the class's code and constants, and of all code
-that it reaches and that is sent by value too. So editing a class, or a helper that it uses, makes it a different class.
+A class is sent by value if it is not installed, or is of the package of a replicated class. Every process that imports
+its module, runs its script or reruns a notebook cell has its own class object, and Ray may have copied that once more
+for a worker. All of these have the same ``Version``: a digest of the class's code and constants, and of all code that
+it reaches and that is sent by value too. So editing a class, or a helper that it uses, makes another version of it.
 
 The digest must be equal in all processes that run the same code, also for Ray's copies. So it leaves out line numbers,
 file names, docstrings, annotations of functions, and the function in which a class was defined. Two classes that are
@@ -18,6 +18,7 @@ replicated code both work as usual.
 
 from __future__ import annotations
 
+import dataclasses
 import dis
 import enum
 import functools
@@ -25,7 +26,7 @@ import hashlib
 import sys
 import sysconfig
 from collections.abc import Callable, Iterator
-from pathlib import PurePath
+from pathlib import Path
 from types import (
     CellType,
     CodeType,
@@ -54,7 +55,11 @@ _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib"
 #: Folders of installed packages, in every Python installation and every home directory.
 _SITES = frozenset({"site-packages", "dist-packages"})
 _OURS = __name__.split(".", maxsplit=1)[0]
-_by_value: dict[str, bool] = {"__main__": True, _OURS: False, "builtins": False}
+#: Packages that every replica has, in whichever folder.
+_NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
+#: Packages of replicated classes, which are sent by value even if they are installed.
+_pinned: set[str] = set()
+_by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
 #: Limit on each attribute of a class, or global of a function, that is digested, in nodes of a digest.
 _BUDGET = 20_000
 
@@ -175,27 +180,56 @@ class Version(NamedTuple):
     place: str
     #: Place and id of each class that its code reaches.
     uses: tuple[tuple[str, bytes], ...] = ()
+    #: See ``fields_of``. None in logs that were written with state format 6.
+    fields: tuple[str, ...] | None = None
 
 
 #: Each class's version, after the ``_methods`` that it was computed from: None if it is never computed again.
 _versions: WeakKeyDictionary[Any, tuple[tuple[int, ...] | None, Version]] = WeakKeyDictionary()
 
 
+def pin(module: str) -> None:
+    """Send a module's top-level package by value from now on, so that updating it on a node changes no object."""
+    package = module.partition(".")[0]
+    if package not in _pinned and package not in _NEVER_SENT and package not in sys.stdlib_module_names:
+        _pinned.add(package)
+        if not _by_value.get(package, True):
+            del _by_value[package]
+
+
 def ship_by_value(package: str) -> bool:
-    """Return whether a top-level package is sent by value: it is unless it is installed."""
+    """Return whether a top-level package is sent by value: it is if it is pinned, or not installed."""
     if package not in _by_value:
         module = sys.modules.get(package)
+        if module is None:
+            return False
         file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
-        _by_value[package] = file is not None and not is_installed(file)
+        _by_value[package] = file is not None and (package in _pinned or not is_installed(file))
         if _by_value[package]:
             cloudpickle.register_pickle_by_value(module)
     return _by_value[package]
 
 
 def is_installed(file: str) -> bool:
-    """Return whether a file belongs to Python or to an installed package."""
-    path = PurePath(file)
-    return not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(place) for place in _INSTALLED)
+    """Return whether a file belongs to Python or to an installed package, in whichever folder it was installed."""
+    path = Path(file)
+    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(place) for place in _INSTALLED):
+        return True
+    return any(part.name in _installed_in(part.parent) for part in (path, *path.parents))
+
+
+@functools.cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Return the files and folders that installers have put into a folder, as ``pip install --target`` does."""
+    records = (record.read_text("utf-8", "replace") for record in folder.glob("*.dist-info/RECORD"))
+    return frozenset(line.partition(",")[0].partition("/")[0] for record in records for line in record.splitlines())
+
+
+def is_compiled(module: Any) -> bool:
+    """Return whether a module of a package that is sent by value is an extension module, which cannot be sent."""
+    if not isinstance(module, str) or not _by_value.get(module.partition(".")[0]):
+        return False
+    return str(getattr(sys.modules.get(module), "__file__", "")).endswith((".so", ".pyd"))
 
 
 def goes_by_value(code: Any) -> bool:
@@ -203,8 +237,10 @@ def goes_by_value(code: Any) -> bool:
     module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
     if isinstance(module, str):
         ship_by_value(module.partition(".")[0])
-        if module == "builtins":
+        if module == "builtins" or is_compiled(module):
             return False
+        if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
+            return True  # It was received, and this process has imported a module of the same name.
     if not issubclass(type(code), (type, FunctionType, ModuleType)):
         found = _internals._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
         return found is None or _internals._is_registered_pickle_by_value(found[0])
@@ -268,7 +304,26 @@ def _read(root: Any) -> None:
         bits = graph.reach[index]
         if bits not in uses:
             uses[bits] = tuple(sorted((places[i], ids[i]) for i in ids if places[i] and bits >> i & 1))
-        _versions[graph.nodes[index]] = _methods(graph.nodes[index]), Version(id_, places[index], uses[bits])
+        node = graph.nodes[index]
+        _versions[node] = _methods(node), Version(id_, places[index], uses[bits], fields_of(node))
+
+
+def fields_of(cls: Any) -> tuple[str, ...]:
+    """Return the attributes that make up a value of a class: those that it compares, or has fixed places for."""
+    if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
+        return ()
+    if issubclass(cls, tuple):
+        return tuple(getattr(cls, "_fields", ()))
+    members = {name: each for base in reversed(cls.__mro__) for name, each in without_additions(vars(base)).items()}
+    slots = sorted(name for name, each in members.items() if type(each) is MemberDescriptorType and name[:2] != "__")
+    compare, init = members["__eq__"], members["__init__"]
+    if "__dataclass_fields__" in members and (slots or type(compare) is FunctionType):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if declared := members.get("__match_args__") if type(compare) is FunctionType else None:
+        return tuple(declared)
+    if slots or type(compare) is not FunctionType or type(init) is not FunctionType:
+        return tuple(slots)
+    return tuple(sorted({step.argval for step in dis.get_instructions(init) if step.opname == "STORE_ATTR"}))
 
 
 class _Graph:

@@ -4,42 +4,43 @@ All of it uses pip's cloudpickle, since Ray's vendored copy tracks class identit
 
 - Code that is **not installed** is sent by value, with its whole top-level package: an ensemble outlives its drivers
   and cannot import what only they have.
-- A class sent by value is identified by its **version** (``classes``). A value of an edited class becomes an instance
-  of the class that the replicated object's code knows by that name.
+- A class is sent with its **version** (``classes``); ``identity`` says which class it is on a replica.
+- This package's own classes and functions are sent by **tag** (``schema``).
+- A **sentinel** such as ``MISSING = object()`` is sent by name, so that all code has the same one.
 - A **handle** is encoded as its object's id, and decoded in the executor as that object: two conditions can share a
   lock.
 - **Arrays** are writable where they arrive, also if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, because custom ones often do not survive pickling.
 - A caller gets instances of its **own** class, not of the copy that was sent, so that ``except MyError`` works.
-- Each **executor** has its own classes (``Types``), separate from all others in its process.
 """
 
 from __future__ import annotations
 
 import contextlib
 import enum
-import hashlib
 import io
 import pickle
 import re
+import sys
 import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from functools import cached_property
+from operator import attrgetter
 from types import FunctionType, MemberDescriptorType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 import msgspec
 from cloudpickle import cloudpickle as _internals
 
-from concoord_ray.errors import ConcoordError
 from concoord_ray.rsm.classes import (
     LruCache,
     Version,
     found_at,
     goes_by_value,
+    is_compiled,
     is_dispatcher,
     name_of,
     reduce_dispatcher,
@@ -53,7 +54,9 @@ from concoord_ray.rsm.classes import (
 from concoord_ray.rsm.command import PLAIN_TYPES, encode_plain
 from concoord_ray.rsm.context import is_out_of_memory
 from concoord_ray.rsm.digest import address
+from concoord_ray.rsm.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.rsm.methods import without_additions
+from concoord_ray.rsm.schema import MOVED, home_of, reduce_tagged, tagged
 
 #: The most bytes copied at once: a tenth of a millisecond.
 _BLOCK_BYTES = 1 << 20
@@ -62,14 +65,8 @@ _BLOCK_BYTES = 1 << 20
 class ChunkedBytes:
     """A long string of bytes, kept in pieces. It is a file to append to; ``reader`` returns files to read from it.
 
-    A snapshot may have hundreds of megabytes, and the replica that takes, sends or restores it keeps serving calls
-    meanwhile. Everybody's latency rests on two properties:
-
-    - **The interpreter lock is released often.** C code that pickles into or out of an ``io.BytesIO`` lets no other
-      thread run until it is done. A file written in Python gets a frame of some 64 KiB at a time, and between two of
-      them other threads can run. Nothing here copies more than ``_BLOCK_BYTES`` at once.
-    - **Large values are not copied.** A pickler passes ``bytes`` of 64 KiB or more through as they are. So the snapshot
-      of a hundred values of a megabyte refers to those very values, and takes no memory of its own.
+    Large values are not copied: a pickler passes ``bytes`` of 64 KiB or more through as they are. So the snapshot of a
+    hundred values of a megabyte refers to those very values, and takes no memory of its own.
 
     A piece never changes once it was added. What is not ``bytes`` could be changed by its owner, so it is copied.
     """
@@ -113,6 +110,10 @@ class ChunkedBytes:
     def cut(self, begin: int, size: int) -> bytes:
         """Return up to ``size`` bytes from an offset on; fewer at the end."""
         return b"".join(self._parts(begin, size))
+
+    def section(self, begin: int, size: int) -> ChunkedBytes:
+        """Return what ``cut`` does, without joining the pieces."""
+        return ChunkedBytes(self._parts(begin, size))
 
     def reader(self, begin: int = 0) -> ChunkedReader:
         """Return a file that reads from an offset on. Nothing may be appended meanwhile."""
@@ -178,6 +179,10 @@ _PAIR = 0x92
 _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
 
 
+class MissingCode(ImportError):
+    """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module."""
+
+
 class Reference:
     """Base of all handles of replicated objects; a handle is encoded as the id of its object."""
 
@@ -201,6 +206,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         super().__init__(file, _PROTOCOL)
         #: Types whose instances need nothing special.
         self._ordinary: set[type] = set()
+        #: The names of the members of enums.
+        self._enums: dict[type, tuple[str, ...]] = {}
 
     def reducer_override(self, obj: Any) -> Any:
         """See ``pickle.Pickler``. It is called for every object but instances of the simplest builtin types."""
@@ -212,6 +219,11 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if issubclass(kind, BaseException) and _needs_rebuilding(kind):
             cls, args, *state = obj.__reduce_ex__(_PROTOCOL)
             return rebuild_error, (cls, args), *state
+        if kind is object:
+            name = self._sentinel_name(obj)
+            return NotImplemented if name is None else (_sentinel, (name,))
+        if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
+            return reduce_member(obj, self._enums.setdefault(kind, tuple(kind.__members__)))
         if kind is ModuleType and goes_by_value(obj):
             return ModuleType, (obj.__name__,), used_part(obj)
         if kind is cached_property or (kind is LruCache and goes_by_value(obj)):
@@ -221,19 +233,28 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
                 "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
             )
-        if kind is not ModuleType:
+        if kind is ModuleType:
+            return _internals.subimport, (obj.__name__,)
+        if kind is not LruCache:
             self._ordinary.add(kind)
         return NotImplemented
 
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        return _sentinel_names.get(sentinel)
+
     def _reduce_code(self, obj: Any) -> Any:
         by_value = goes_by_value(obj)
+        if not by_value and is_compiled(obj.__module__):
+            return NotImplemented
+        if not by_value and (by_tag := reduce_tagged(obj)) is not None:
+            return by_tag
         if by_value and type(obj) is FunctionType and is_dispatcher(obj):
             return reduce_dispatcher(obj)
         if by_value and issubclass(type(obj), TypeVar):
             reduced = _internals._typevar_reduce(obj)
         else:
             reduced = super().reducer_override(obj)
-        if not by_value or reduced[0] not in _TRACKED:
+        if not by_value or reduced[0] not in TRACKED:
             return reduced
         make, args, *rest = reduced
         if rest:
@@ -247,7 +268,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             args[3]["__qualname__"] = obj.__qualname__  # Else a nested class would look like one of the module.
             if vars(obj).get("__slots__"):  # Else its instances would not fit the reader's class.
                 args[3]["__slots__"] = obj.__slots__
-        place = _TRACKED[make]
+        place = TRACKED[make]
         return make, (*args[:place], self._identity(obj, args[place]), *args[place + 1 :]), *rest
 
     def _identity(self, obj: Any, drawn: str) -> Any:
@@ -274,6 +295,24 @@ class _ClassPickler(CodePickler):
         if address(obj) in self._objects:
             return _handle_of, self._objects[address(obj)]
         return super().reducer_override(obj)
+
+    @cached_property
+    def _namespaces(self) -> dict[str, Mapping[str, Any]]:
+        """The globals and class attributes of the code that was pickled so far, by the prefix of their names."""
+        return {}
+
+    def _reduce_code(self, obj: Any) -> Any:
+        if type(obj) is FunctionType and goes_by_value(obj):
+            self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
+        elif issubclass(type(obj), type) and goes_by_value(obj):
+            self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
+            self._namespaces[f"{name_of(obj)}."] = vars(obj)
+        return super()._reduce_code(obj)
+
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        spaces = self._namespaces.items()
+        names = (prefix + name for prefix, space in spaces for name, each in list(space.items()) if each is sentinel)
+        return super()._sentinel_name(sentinel) or next(names, None)
 
     @cached_property
     def _objects(self) -> Objects:
@@ -337,20 +376,36 @@ def _handle_of(ensemble: str, info: Any) -> Any:
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 
+_sentinels: dict[str, object] = {}
+_sentinel_names: dict[object, str] = {}
+
+
+def _sentinel(name: str) -> object:
+    """Return the sentinel of a name. It has no state, so all executors of a process may share it."""
+    sentinel = _sentinels.setdefault(name, object())
+    _sentinel_names[sentinel] = name
+    return sentinel
+
+
+def imported(module: str, name: str = "") -> Any:
+    """Import a module, and return it, or what it has under a qualified name. Raises MissingCode."""
+    try:
+        found = _internals.subimport(module)
+        return attrgetter(name)(found) if name else found
+    except (ImportError, AttributeError) as error:
+        what = f"{module}.{name}" if name else module
+        why = error if isinstance(error, ImportError) else f"{module} has no such name"
+        raise MissingCode(f"{what} cannot be imported here: {why}", name=module) from error
+
+
 #: Functions to call while unpickling, instead of the ones with this module and name.
 Makers = Mapping[tuple[str, str], Callable[..., Any]]
 
 
-class Unpickler(pickle.Unpickler):
-    """Unpickles values: ``resolve`` gives the object for a handle, and ``makers`` replace functions of the pickle."""
+class Finder:
+    """Finds what a pickle refers to: ``resolve`` gives the object for a handle, and ``makers`` replace functions."""
 
-    def __init__(
-        self,
-        file: io.BytesIO | ChunkedReader,
-        makers: Makers | Callable[[], Makers],
-        resolve: Callable[[str, int], Any] | None = None,
-    ) -> None:
-        super().__init__(file)
+    def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
         self._given = makers
         self._resolve = resolve
 
@@ -365,119 +420,67 @@ class Unpickler(pickle.Unpickler):
             return pid
         if self._resolve is None:
             raise pickle.UnpicklingError("a handle where none can be")
-        ensemble, object_id = pid
-        return self._resolve(ensemble, object_id)
+        return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
         """See ``pickle.Unpickler``."""
+        if name == tagged.__name__ and module == tagged.__module__:
+            return self._tagged
+        if name == "subimport" and module == _internals.__name__:
+            return imported
         if name == _class_of.__name__ and module == __name__:
             return self._class_of
         if name == _handle_of.__name__ and module == __name__:
             return self._resolve
-        return self._makers.get((module, name)) or super().find_class(module, name)
+        find: Any = self._makers.get(IMPORTED, imported)
+        return self._makers.get((module, name)) or find(*MOVED.get((module, name), (module, name)))
+
+    def _tagged(self, tag: str, version: int) -> Any:
+        return self.find_class(*home_of(tag, version))
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes) -> Any:
-        known = self._makers[_KNOWN](Version(*version))
+        known = self._makers[KNOWN](Version(*version))
         return Unpickler(io.BytesIO(encoded), self._makers, self._resolve).load() if known is None else known
 
 
+class Unpickler(pickle.Unpickler):
+    """Unpickles values with a ``Finder``."""
+
+    def __init__(
+        self,
+        file: io.BytesIO | ChunkedReader,
+        makers: Makers | Callable[[], Makers],
+        resolve: Callable[[Any, Any], Any] | None = None,
+    ) -> None:
+        super().__init__(file)
+        self._finder = Finder(makers, resolve)
+
+    def persistent_load(self, pid: Any) -> Any:
+        """See ``pickle.Unpickler``."""
+        return self._finder.persistent_load(pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        """See ``pickle.Unpickler``."""
+        return self._finder.find_class(module, name)
+
+
 #: Key in ``Makers`` of the function that returns the class of a version, or None if there is none yet.
-_KNOWN = ("", "known")
+KNOWN = ("", "known")
+#: Key in ``Makers`` of a function to call instead of ``imported``.
+IMPORTED = ("", "imported")
 
 
 #: cloudpickle's functions that create classes and TypeVars, and which of their arguments is the identity.
-_TRACKED: dict[Callable[..., Any], int] = {
+TRACKED: dict[Callable[..., Any], int] = {
     _internals._make_skeleton_class: 4,
     _internals._make_skeleton_enum: 5,
     _internals._make_typevar: 5,
 }
 
 
-#: The classes that a replicated object's code knows, by ``Version.id`` and by ``Version.place``.
-Own = Mapping[Any, Any]
-#: Versions that were received, each with the class that was used for it.
-_Found = list[tuple[Version, Any]]
-
-
-class Types:
-    """The classes that one executor received by value, by version.
-
-    A version that the executor has already is not defined again, and the existing class stays as it is: its class
-    attributes may be state by now, and reads, which only one replica executes, bring classes too.
-
-    cloudpickle itself keeps one such register for the whole process, and redefines a class that comes again. That would
-    share classes between all executors of a process, the process's own code, and the state before and after a restore,
-    and changes to one would show in the others.
-
-    How long a class without instances in the state stays known differs between executors: until Python collects it, and
-    not beyond a restore. So what methods set on a class is not replicated state; the decorator warns of such methods.
-    """
-
-    def __init__(self) -> None:
-        self._by_id: WeakValueDictionary[Any, Any] = WeakValueDictionary()
-        #: Classes that were created and do not have their attributes yet.
-        self._empty: WeakSet[type] = WeakSet()
-
-    def __reduce__(self) -> Any:
-        """See ``object``. Classes are pickled with their instances, and registered again where they are unpickled."""
-        return Types, ()
-
-    def makers(self, own: Own | None = None, found: _Found | None = None) -> Makers:
-        """Return the ``makers`` of an ``Unpickler`` that uses these classes.
-
-        ``own`` are the classes that the called object's code knows: a value of another version of such a class becomes
-        an instance of it, as in any process that has imported the class. ``found`` collects the classes that were
-        received.
-        """
-        make = partial(self._make, own or {}, found)
-        return {
-            _KNOWN: partial(self._known, own or {}, found),
-            (_internals.__name__, "_class_setstate"): self._fill,
-            **{(_internals.__name__, each.__name__): partial(make, each) for each in _TRACKED},
-        }
-
-    def _known(self, own: Own, found: _Found | None, version: Version) -> Any:
-        known = own.get(version.id, own.get(version.place))
-        if known is None:
-            known = self._by_id.get(_id_among(own, version))
-        if known is not None and found is not None:
-            found.append((version, known))
-        return known
-
-    def _make(self, own: Own, found: _Found | None, make: Callable[..., Any], *args: Any) -> Any:
-        place = _TRACKED[make]
-        version = _version(args[place])
-        known = self._known(own, found, version)
-        if known is None:
-            maker: Any = make_enum if make is _internals._make_skeleton_enum else make
-            known = maker(*args[:place], None, *args[place + 1 :])
-            among = version._replace(id=_id_among(own, version))
-            self._by_id[among.id] = known
-            self._empty.add(known)
-            set_version(known, among)
-            if found is not None:
-                found.append((version, known))
-        return known
-
-    def _fill(self, cls: type, state: Any) -> type:
-        if cls in self._empty:
-            self._empty.discard(cls)
-            members, slots = state
-            _internals._class_setstate(cls, (fill_enum(cls, members), slots))
-        return cls
-
-
-def _version(sent: Any) -> Version:
+def version_from(sent: Any) -> Version:
     """Return the version from the identity that ``CodePickler`` sent."""
     return Version(*sent) if type(sent) is tuple else Version(sent, "")
-
-
-def _id_among(own: Own, version: Version) -> Any:
-    """Return the id of a class when its code uses classes of ``own`` instead of the versions that it was sent with."""
-    others = [
-        version_of(own[place]).id for place, sent in version.uses if place in own and version_of(own[place]).id != sent
-    ]
-    return hashlib.blake2b(b"".join([version.id, *others]), digest_size=16).digest() if others else version.id
 
 
 def came_by_value(cls: type) -> bool:
@@ -496,7 +499,7 @@ class _OwnTypes:
         #: Classes that were created here and do not have their attributes yet.
         self._empty: WeakKeyDictionary[type, Version] = WeakKeyDictionary()
         self.makers: Makers = {
-            _KNOWN: lambda version: _named_class(*version.place.partition(":")[::2]),
+            KNOWN: lambda version: _named_class(*version.place.partition(":")[::2]),
             (_internals.__name__, "_make_skeleton_class"): self._make_class,
             (_internals.__name__, "_make_skeleton_enum"): self._make_enum,
             (_internals.__name__, "_make_typevar"): self._make_typevar,
@@ -504,13 +507,13 @@ class _OwnTypes:
         }
 
     def _make_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
-        version, module = _version(sent), namespace.get("__module__")
+        version, module = version_from(sent), namespace.get("__module__")
         own = _own_class(version, module, namespace.get("__qualname__", name), bases)
         make: Any = _internals._make_skeleton_class
         return self._made(version, make(meta, name, bases, namespace, None, extra)) if own is None else own
 
     def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
-        version = _version(sent)
+        version = version_from(sent)
         own = _own_class(version, module, qualname, bases)
         if own is not None:
             return own
@@ -518,7 +521,7 @@ class _OwnTypes:
 
     def _make_typevar(self, *args: Any) -> Any:
         *rest, sent = args
-        module, _, name = _version(sent).place.partition(":")
+        module, _, name = version_from(sent).place.partition(":")
         own = found_at(module, name)
         return own if isinstance(own, TypeVar) else _internals._make_typevar(*rest, None)
 
@@ -604,54 +607,6 @@ def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | Non
     if not data:
         return (), {}
     return _decode_plain_arguments(data) if data[0] == _PAIR else None
-
-
-def decode_arguments(
-    data: bytes,
-    resolve: Callable[[str, int], Any],
-    types: Types,
-    values: tuple[bytes, ...] = (),
-    own: Own | None = None,
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Decode what ``encode_arguments`` returned. ``resolve`` gives the object for a handle.
-
-    ``values`` are the pickled values of the placeholders; ``own`` is as in ``Types.makers``. Raises ValueError if the
-    caller has another version of a class, and the arguments do not fit the object's.
-    """
-    if (plain := plain_arguments(data)) is not None:
-        return plain
-    found: _Found = []
-    makers = partial(types.makers, own, found)
-
-    def load(part: bytes) -> Any:
-        return Unpickler(io.BytesIO(part), makers, resolve).load()
-
-    def fill(argument: Any) -> Any:
-        return load(values[argument.place]) if isinstance(argument, Placeholder) else argument
-
-    try:
-        decoded = load(data)
-        args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})
-        if values:
-            return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}
-    except Exception as error:
-        edited = {version.place for version, known in found if version.place and version_of(known).id != version.id}
-        if not edited or isinstance(error, ConcoordError):
-            raise
-        raise ValueError(
-            f"{type(error).__name__}: {said(error)}. The caller has another version of {', '.join(sorted(edited))} "
-            f"than the object was made with, and the arguments do not fit into that. Create an object with the new one."
-        ) from error
-    return args, kwargs
-
-
-def decode_class(data: bytes, types: Types) -> tuple[type, dict[Any, Any]]:
-    """Decode a class that was sent to the ensemble; return it with the classes that its code knows (``Own``)."""
-    found: _Found = []
-    makers = {**types.makers(found=found), _KNOWN: lambda _: None}  # Decode all of it, to find every class.
-    cls: type = Unpickler(io.BytesIO(data), makers).load()
-    places = {version.place: known for version, known in found if version.place}
-    return cls, {**places, **{version.id: known for version, known in found}}
 
 
 def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
@@ -821,64 +776,3 @@ def _made_again(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
         else:
             _DICT.__get__(error)[name] = kept
     return error
-
-
-#: In the state of an enum, by name: the attributes that its members have of their own.
-_ATTRIBUTES = ""
-
-
-def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, Any]) -> tuple[tuple[Any, ...], Any]:
-    """Complete what cloudpickle pickles of an enum: the arguments of ``make_enum``, and the state for ``fill_enum``.
-
-    cloudpickle makes the members anew, from their values alone. So aliases and the names of combined flags are lost,
-    and whatever a ``__new__`` or ``__init__`` of the enum gives its members. Here each comes as what it is.
-    """
-    members = cls.__members__
-    own = {
-        name: {key: value for key, value in vars(each).items() if key[:1] != "_" or key[-1:] != "_"}
-        for name, each in members.items()
-    }
-    state = {name: value for name, value in state.items() if name not in members}
-    values = {name: each._value_ for name, each in members.items()}
-    data = {name: _data_of(each) for name, each in members.items()}
-    return (*args[:3], values, *args[4:-1], data), {**state, _ATTRIBUTES: own}
-
-
-def _data_of(member: enum.Enum) -> tuple[Any, ...]:
-    """Return the arguments that make a member's value, if the enum is also an int, a str or the like."""
-    cls: Any = type(member)
-    kind = cls._member_type_
-    if hasattr(kind, "__getnewargs__"):
-        return tuple(kind.__getnewargs__(member))
-    return tuple(kind.__reduce__(member)[1]) if "__reduce__" in vars(kind) and kind is not object else ()
-
-
-def make_enum(
-    bases: tuple[Any, ...], name: str, qualname: str, values: dict[str, Any], module: str, _: None, data: dict[str, Any]
-) -> type[enum.Enum]:
-    """Make an enum that has its members, and nothing else yet."""
-    waiting = iter(values)
-
-    def new(cls: Any, *_: Any) -> Any:
-        name = next(waiting)
-        member = cls._member_type_.__new__(cls, *data[name])
-        member._value_ = values[name]
-        return member
-
-    metaclass: Any = type(bases[-1])
-    namespace = metaclass.__prepare__(name, bases)
-    for member, value in {"__new__": new, "__init__": lambda *_: None, **values}.items():
-        namespace[member] = value
-    cls: Any = metaclass(name, bases, namespace)
-    for made in ("__init__", "__new_member__"):
-        if made in vars(cls):
-            delattr(cls, made)
-    cls.__module__, cls.__qualname__ = module, qualname
-    return cls  # type: ignore[no-any-return]
-
-
-def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Give the members of a class their attributes, if it is an enum; the rest of its state is left."""
-    for name, attributes in state.get(_ATTRIBUTES, {}).items():
-        vars(cls[name]).update(attributes)
-    return {name: value for name, value in state.items() if name != _ATTRIBUTES}

@@ -127,6 +127,12 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     place: str = ""
     #: By method name, without methods inherited from classes of this package.
     help: dict[str, Help] = {}
+    #: The module that defines it.
+    module: str = ""
+    #: A digest of its source text, which unlike ``class_id`` is equal under every Python; empty if unknown.
+    source: bytes = b""
+    #: The minor version of the Python that sent it.
+    python: int = 0
 
 
 class Create(_Command, frozen=True, array_like=True, tag=4):
@@ -148,6 +154,27 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     #: See ``ObjectInfo.given``.
     given: dict[str, str] = {}
     about: About = About()
+
+
+class Upgrade(_Command, frozen=True, array_like=True, tag=18):
+    """Give an object another class; see ``rsm.upgrade``. The result is its ``ObjectInfo``.
+
+    ``class_name``, ``cls``, ``methods`` and ``about`` are as in ``Create``.
+    """
+
+    object_id: int
+    class_name: str
+    cls: bytes
+    methods: dict[str, int]
+    about: About
+    #: The pickled function that adapts the object, empty if there is none.
+    migrate: bytes = b""
+    #: New versions of classes whose instances the object stores: pickled, by id.
+    classes: dict[bytes, bytes] = {}
+    #: Whether to do it even if the object has, or has had, these versions.
+    force: bool = False
+    #: As ``classes``, but only to stand in for code that another Python has compiled.
+    spares: dict[bytes, bytes] = {}
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -183,9 +210,10 @@ class Acknowledge(_Command, frozen=True, array_like=True, tag=8):
 
 
 class Lookup(_Command, frozen=True, array_like=True, tag=9):
-    """Read: return the object called ``name``."""
+    """Read: return the object called ``name``, or the one with ``object_id`` if that is given."""
 
     name: str
+    object_id: int = 0
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):
@@ -290,6 +318,7 @@ Command = Union[
     CloseSession,
     ExpireSession,
     Create,
+    Upgrade,
     Delete,
     Call,
     Cancel,
@@ -316,6 +345,8 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     #: Constructor arguments as text, of those that can be compared as text.
     given: dict[str, str] = {}
     about: About = About()
+    #: 1 at first, and one more with each upgrade.
+    version: int = 1
 
 
 class Outcome(IntEnum):

@@ -18,8 +18,8 @@ import msgspec
 from concoord_ray.rsm.codec import said
 from concoord_ray.rsm.command import ObjectInfo
 from concoord_ray.rsm.context import current, is_out_of_memory
+from concoord_ray.rsm.pickling import ADDRESS
 from concoord_ray.rsm.sessions import Session
-from concoord_ray.rsm.snapshot import ADDRESS
 from concoord_ray.rsm.wait_queue import Held, Primitive, Waiter
 
 #: Most holders and waiters in one answer.

@@ -8,6 +8,7 @@ Invariants:
   local object;
 - ``MemoryError`` is an answer only if the command asked for more than any machine has: if ordinary amounts are still
   available. Else the fault is this process's, and the replica must stop;
+- an object without a name lives while a process has a handle of it, or a member of its group refers to it;
 - an object that could not be in a snapshot is not created. What its methods add later is found by the next snapshot.
 """
 
@@ -15,20 +16,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextvars import Context
-from dataclasses import dataclass, field
 from operator import attrgetter
 from types import CoroutineType
 from typing import Any
 
 import msgspec
 
-from concoord_ray.errors import ConcoordError, NoSuchObject
+from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
 from concoord_ray.rsm import codec
+from concoord_ray.rsm.classes import version_of
 from concoord_ray.rsm.codec import encode_exception
 from concoord_ray.rsm.command import (
     PLAIN,
     PLAIN_TYPES,
-    About,
     Call,
     Construct,
     Create,
@@ -39,17 +39,23 @@ from concoord_ray.rsm.command import (
     ObjectInfo,
     Outcome,
     Refusal,
+    Upgrade,
     decode_command,
     encode_message,
     encode_plain,
 )
 from concoord_ray.rsm.context import CallContext, entered, is_out_of_memory
 from concoord_ray.rsm.digest import address
+from concoord_ray.rsm.group_data import Reader, Writer
+from concoord_ray.rsm.groups import FIRST_SEARCH, Deleted, Group, Host, Record
+from concoord_ray.rsm.identity import ClassTable
 from concoord_ray.rsm.inspection import MOST_BYTES, ObjectReport, shown, use
+from concoord_ray.rsm.library import Code, Library, StoredCode
 from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, with_command
+from concoord_ray.rsm.pickling import by_address, check, size_of
 from concoord_ray.rsm.sessions import Answer, Session, new_answer
-from concoord_ray.rsm.snapshot import by_address, check, size_of
-from concoord_ray.rsm.wait_queue import Effects, GuardQueue, ReadOnlyEffects, Waiter
+from concoord_ray.rsm.upgrade import align, upgrade
+from concoord_ray.rsm.wait_queue import ReadOnlyEffects, Waiter
 
 #: Plain ints: each use of a flag's own operators takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
@@ -64,25 +70,11 @@ _PROPERTY = int(MethodFlag.PROPERTY)
 _NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(True))
 
 
-@dataclass(slots=True)
-class _Object:
-    info: ObjectInfo
-    class_id: bytes
-    instance: Any
-    guards: GuardQueue = field(default_factory=GuardQueue)
-    #: Objects passed to one another as arguments form a group: a command on one may change any. 0 if there is none.
-    group: int = 0
+class _Refused(Exception):
+    """Ends a command with an answer."""
 
-
-@dataclass(slots=True)
-class _Class:
-    cls: type
-    #: The methods' flags, for handles.
-    methods: dict[str, int]
-    about: About
-    #: The classes that its code refers to, as ``codec.Types.makers`` takes them.
-    own: codec.Own
-    objects: int = 0
+    def __init__(self, answer: Answer) -> None:
+        self.answer = answer
 
 
 #: Methods that proxies call to show an object. No handle has methods of these names.
@@ -93,22 +85,27 @@ Kind = tuple[str, str]
 
 
 class ObjectTable:
-    """Objects by id and by name, and the classes that they were made from."""
+    """Objects by id and by name, their groups, and their code."""
 
-    def __init__(self, ensemble: str, effects: Effects) -> None:
-        #: Classes and functions that arrived by value.
-        self.types = codec.Types()
+    def __init__(self, ensemble: str, host: Host, library: Library | None = None) -> None:
+        self.library = library or Library()
+        #: The id of the next object.
+        self.next_id = 1
         self._ensemble = ensemble
-        self._effects = effects
+        self._effects = host
         #: Objects in which guarded calls wait.
         self._waiting: dict[int, None] = {}
-        self._objects: dict[int, _Object] = {}
-        #: The existing members of each group. The rest stay linked when one is deleted: they may still hold what it
-        #: gave them.
-        self._groups: dict[int, dict[int, None]] = {}
+        self._objects: dict[int, Record] = {}
+        #: The groups that list deleted objects, by the ids of these.
+        self._deleted: dict[int, Group] = {}
         self._names: dict[str, int] = {}
-        self._classes: dict[bytes, _Class] = {}
-        self._next_id = 1
+
+    def restore(self, records: Iterable[Record], next_id: int, waiting: Iterable[int]) -> None:
+        """Fill an empty table."""
+        self._objects = {record.info.object_id: record for record in sorted(records, key=attrgetter("info.object_id"))}
+        self._names = {each.info.name: object_id for object_id, each in self._objects.items() if each.info.name}
+        self._deleted = {object_id: group for group in self.groups() for object_id in group.deleted}
+        self.next_id, self._waiting = next_id, dict.fromkeys(waiting)
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -129,7 +126,10 @@ class ObjectTable:
         if info is None:
             return no_such(command.name)
         record = self._objects[info.object_id]
-        others = by_address(self._objects[other].instance for other in self._groups.get(record.group, ()))
+        used = use(sessions, info, command.limit)
+        if not _is_running(record.group):
+            return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
+        others = by_address(other.instance for other in record.group.members.values())
         size_bytes, fault = None, ""
         try:
             size_bytes = size_of(record.instance, others, MOST_BYTES)
@@ -137,10 +137,7 @@ class ObjectTable:
             if is_out_of_memory(error):
                 raise
             fault = f"{type(error).__name__}: {codec.said(error)}"
-        cls = self._classes[record.class_id].cls
-        origin = f"{cls.__module__}.{cls.__qualname__}"
-        used = use(sessions, info, command.limit)
-        report = ObjectReport(info, origin, shown(record.instance), size_bytes, used, fault)
+        report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault)
         return encode_message(report)
 
     def other_origin(self, name: str, origin: str) -> str:
@@ -148,20 +145,21 @@ class ObjectTable:
 
         A program's ``__main__`` module has its file's name in other processes, so ``__main__`` matches any module.
         """
-        cls = self._classes[self._objects[self._names[name]].class_id].cls
-        module, asked_module = str(cls.__module__), origin.removesuffix(f".{cls.__qualname__}")
-        is_same = origin == f"{asked_module}.{cls.__qualname__}"
-        if not origin or (is_same and (module == asked_module or "__main__" in (module, asked_module))):
-            return ""
-        return f"{module}.{cls.__qualname__}"
+        record = self._objects[self._names[name]]
+        for place in (record.code.stored.place, *(place for _, place in record.history if place)):
+            module, _, qualname = place.partition(":")
+            asked = origin.removesuffix(f".{qualname}")
+            if not origin or (asked != origin and (module == asked or "__main__" in (module, asked))):
+                return ""
+        return record.code.origin
 
     def named(self) -> list[ObjectInfo]:
         """Return every named object, in order of creation."""
         return [self._objects[object_id].info for object_id in self._names.values()]
 
     def instances(self) -> list[tuple[ObjectInfo, Any]]:
-        """Return every object, in order of creation."""
-        return [(record.info, record.instance) for record in self._objects.values()]
+        """Return every object that is loaded and not frozen, in order of creation."""
+        return [(record.info, record.instance) for record in self._objects.values() if _is_running(record.group)]
 
     def class_name(self, object_id: int) -> str:
         """Return the name of an object's class, empty if there is no such object."""
@@ -170,73 +168,92 @@ class ObjectTable:
 
     def create(self, context: CallContext, command: Create) -> Answer:
         """Run a constructor. The object exists only if it did not raise."""
-        known = self._classes.get(command.class_id)
-        object_id = self._next_id
-        context.object_id = object_id
-        self._next_id += 1
+        object_id = context.object_id = self.next_id
+        self.next_id += 1
 
         def construct() -> ObjectInfo:
-            entry = known
-            if entry is None:
-                cls, own = codec.decode_class(command.cls, self.types)
-                entry = _Class(cls, command.methods, command.about, own)
+            record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
             given: list[int] = []
-            args, kwargs = codec.decode_arguments(command.args, self._resolver(given), self.types, own=entry.own)
-            instance = entry.cls(*args, **kwargs)
-            check(instance, [self._objects[other].instance for other in given])
-            info = ObjectInfo(object_id, command.name, command.class_name, entry.methods, command.given, entry.about)
-            self._classes[command.class_id] = entry
-            entry.objects += 1
-            self._objects[object_id] = _Object(info, command.class_id, instance)
-            self._link(object_id, given)
-            if command.name is not None:
-                self._names[command.name] = object_id
+            args, kwargs = self._kept_arguments(record, Call(object_id, "__init__", "", command.args), given)
+            record.instance = record.code.cls(*args, **kwargs)
+            check(record.instance, [self._objects[other].instance for other in given])
+            return record.info
+
+        info = run(context, construct)
+        if type(info) is Answer:
+            self.delete(object_id)
             return info
+        return value(info)
 
-        return value(info) if isinstance(info := run(context, construct), ObjectInfo) else info
+    def reserve(self, command: Create) -> int:
+        """Add an object that has an id, a name and no data, and run no user code. The caller freezes it."""
+        object_id = self.next_id
+        self.next_id += 1
+        place = ":".join((command.origin or command.class_name).rsplit(".", 1))
+        record = self._add(object_id, command, Code(StoredCode(command.class_id, place)))
+        record.group.data = codec.ChunkedBytes()
+        return object_id
 
-    def creation_again(self, command: Construct) -> Create | None:
-        """Return a command to create a nameless object of the same class; None if there is no such object."""
+    def _add(self, object_id: int, command: Create, code: Code) -> Record:
+        group = Group()
+        code = self.add_code(group, code)
+        methods, about = code.interface_of(command.methods, command.about)
+        info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about)
+        record = self._objects[object_id] = group.members[object_id] = Record(info, code, group)
+        if command.name is not None:
+            self._names[command.name] = object_id
+        return record
+
+    def creation_again(self, command: Construct) -> Create | Answer:
+        """Return a command to create a nameless object of the same class, or why there is none."""
         record = self._objects.get(command.object_id)
-        if record is None:
-            return None
+        if record is None or not _is_running(record.group):
+            return _unusable(command.object_id, record)
         info = record.info
-        return Create(None, False, record.class_id, info.class_name, b"", info.methods, command.args, command.owner)
+        creation = None, False, record.code.id, info.class_name, b"", info.methods, command.args, command.owner
+        return Create(*creation, about=info.about)
 
     def replace_by_last(self, object_id: int) -> int:
         """Put the object created last in the place of another, which keeps its id and name. Returns the id given up."""
-        record, last = self._objects[object_id], self._objects[self._next_id - 1]
-        if last.group:
-            self._join(record, last)
-        record.instance = last.instance
+        record, last = self._objects[object_id], self._objects[self.next_id - 1]
+        if len(record.group.members) == 1 and len(last.group.members) == 1:  # Nothing is left of the stored classes.
+            self._set_codes(record.group, last.group.codes)
+        self._merge(record.group, last.group)
+        record.instance, last.instance = last.instance, record.instance
         record.info = msgspec.structs.replace(record.info, given={})
         self.delete(last.info.object_id)
         return last.info.object_id
 
     def delete(self, object_id: int) -> bool:
-        """Delete an object, and its class with the last object. Returns False if there is no such object."""
+        """Delete an object, and its code with the last group that uses it. Returns False if there is no such object."""
         record = self._objects.pop(object_id, None)
         if record is None:
             return False
         if record.info.name is not None:
             del self._names[record.info.name]
         self._waiting.pop(object_id, None)
-        if record.group:
-            members = self._groups[record.group]
-            del members[object_id]
-            if not members:
-                del self._groups[record.group]
-        entry = self._classes[record.class_id]
-        entry.objects -= 1
-        if entry.objects == 0:
-            del self._classes[record.class_id]
+        group = record.group
+        del group.members[object_id]
+        if group.members:
+            group.deleted[object_id] = Deleted.of(record.info, record.instance)
+            self._deleted[object_id] = group
+        else:
+            self._dissolve(group)
         return True
+
+    def upgrade(self, context: CallContext, record: Record, command: Upgrade) -> Answer | None:
+        """Give an object another class. Returns the error if that has failed, and changed nothing."""
+        host = self._effects
+        error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.ties))
+        if error is None:
+            record.guards.regroup(lambda call: _guard_of(record, call).sees_arguments)
+        return error
 
     def call(self, context: CallContext, command: Call) -> Any:
         """Call a method. Returns its bare result, or an ``Answer`` if it has none."""
         record = self._objects.get(command.object_id)
-        if record is None:
-            return refuse(NoSuchObject(f"The object with id {command.object_id} does not exist, or was deleted."))
+        if record is None or record.instance is None or record.group.frozen is not None:
+            return _unusable(command.object_id, record)
         context.method = command.method
         is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
         return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
@@ -248,32 +265,33 @@ class ObjectTable:
         record = None if type(result) in PLAIN_TYPES else self._objects.get(object_id)
         return value(result) if record is None else value(result, self._reachable(record, ()))
 
-    def _reachable(self, record: _Object, given: Iterable[int]) -> Callable[[], codec.Objects]:
+    def _reachable(self, record: Record, given: Iterable[int]) -> Callable[[], codec.Objects]:
         """Return a function for the objects that a method can return: those of its group, and ``given`` to a read."""
 
         def reachable() -> codec.Objects:
-            group = self._groups.get(record.group, (record.info.object_id,))
-            found = [self._objects[each] for each in (*group, *given)]
-            return {address(each.instance): (self._ensemble, each.info) for each in found}
+            found: dict[int, tuple[str, Any]] = {}
+            for group in (record.group, *(self._objects[each].group for each in given)):
+                found.update((address(each.instance()), (self._ensemble, each.info)) for each in group.deleted.values())
+                found.update((address(each.instance), (self._ensemble, each.info)) for each in group.members.values())
+            return found
 
         return reachable
 
-    def _invoke(self, record: _Object, context: CallContext, command: Call) -> Any:
+    def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
         method = command.method
         flags = record.info.methods.get(method)
         if flags is None and method in _SHOWN:
             return _SHOWN[method](record.instance)
         if flags is None or flags & _IN_CALLER:
-            raise AttributeError(f"{record.info.class_name!r} object has no public method {method!r}")
+            raise no_method(record.info, method)
         if flags & _PROPERTY:  # Not getattr, which takes less of the stack once Python 3.11 has specialized its call.
             return attrgetter(method)(record.instance)
         positional: tuple[Any, ...] = ()
         keywords: dict[str, Any] = {}
         given: list[int] = []
         if command.args:
-            positional, keywords = self._arguments(record, command, given)
-            if given and not flags & _READONLY:  # Reads keep nothing, and run on the leader alone.
-                self._link(record.info.object_id, given)
+            decode = self._arguments if flags & _READONLY else self._kept_arguments
+            positional, keywords = codec.plain_arguments(command.args) or decode(record, command, given)
         context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
         bound = getattr(record.instance, method)
         if flags & _TAKES_COMMAND:
@@ -285,15 +303,15 @@ class ObjectTable:
 
     # Guards.
 
-    def _invoke_or_park(self, record: _Object, context: CallContext, command: Call) -> Any:
+    def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
         given: list[int] = []
         condition = record.guards.condition(command, sees_arguments=_guard_of(record, command).sees_arguments)
         with self._reading(record):
             must_wait = record.guards.waits(condition) or not self._guard_holds(record, command, given)
         if not must_wait:
             return run(context, self._invoke, (record, context, command))
+        self._link(record, given)  # A change of these may make the guard hold.
         parked = record.guards.park(command, condition)
-        self._link(record.info.object_id, given)  # A change of these may make the guard hold.
         self._waiting[record.info.object_id] = None
         return parked
 
@@ -306,10 +324,9 @@ class ObjectTable:
         if object_id is None:
             return list(self._waiting)
         record = self._objects.get(object_id)
-        if record is None or not record.group:
+        if record is None or len(record.group.members) == 1:
             return [object_id] if object_id in self._waiting else []
-        members = self._groups[record.group]
-        return [each for each in self._waiting if each in members]
+        return [each for each in self._waiting if each in record.group.members]
 
     def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
         """Run the next waiting call whose guard holds. Returns (waiter, method, result), or None if none is ready.
@@ -331,11 +348,11 @@ class ObjectTable:
         )
         return ready.waiter, ready.call.method, result
 
-    def _reading(self, record: _Object) -> entered:
+    def _reading(self, record: Record) -> entered:
         """Return a context for evaluating guards: no primitive can change in it."""
         return entered(CallContext(ReadOnlyEffects(self._effects), 0, 0, "", record.info.object_id))
 
-    def _guard_holds(self, record: _Object, call: Call, given: list[int]) -> bool:
+    def _guard_holds(self, record: Record, call: Call, given: list[int]) -> bool:
         """Evaluate the guard of a call, and append the objects among the arguments that it sees to ``given``."""
         guard = _guard_of(record, call)
         if not guard.sees_arguments:
@@ -343,12 +360,26 @@ class ObjectTable:
         args, kwargs = self._arguments(record, call, given)
         return guard.holds(record.instance, args, kwargs)
 
-    def _arguments(self, record: _Object, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the arguments of a call, and append the ids of the objects among them to ``given``."""
-        if (plain := codec.plain_arguments(call.args)) is not None:
-            return plain
-        own = self._classes[record.class_id].own
-        return codec.decode_arguments(call.args, self._resolver(given), self.types, call.values, own)
+    # Arguments.
+
+    def _arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the arguments of a read or a guard, and append the ids of the objects among them to ``given``."""
+        plain = codec.plain_arguments(call.args)
+        return plain or self._table(record).arguments(call.args, self._resolver(given), call.values)
+
+    def _kept_arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Do the same for a method that may keep its arguments: their objects and classes join its group."""
+        table = self._table(record)
+        arguments = table.arguments(call.args, self._resolver(given), call.values)
+        if given and self._link(record, given):  # The group has other classes now, and perhaps other instances.
+            return self._kept_arguments(record, call, [])
+        if table.received or table.imported:
+            self.add_classes(record.group, table.classes(), table.imported)
+        return arguments
+
+    def _table(self, record: Record) -> ClassTable:
+        names = [record.code.names, *(code.names for code in record.group.codes)]
+        return ClassTable(self.library.by_id, names, record.group.installed)
 
     def _resolver(self, given: list[int]) -> Callable[[str, int], Any]:
         """Return a function that resolves handles among arguments, and appends their ids to ``given``."""
@@ -360,26 +391,127 @@ class ObjectTable:
 
         return resolve
 
-    def _link(self, object_id: int, given: list[int]) -> None:
-        record = self._objects[object_id]
-        for other in given:
-            if other != object_id:
-                self._join(record, self._objects[other])
+    # Groups.
 
-    def _join(self, one: _Object, other: _Object) -> None:
+    def groups(self) -> list[Group]:
+        """Return all groups."""
+        return list(dict.fromkeys(record.group for record in self._objects.values()))
+
+    def record(self, object_id: int) -> Record | None:
+        """Return the record of an object, None if it does not exist."""
+        return self._objects.get(object_id)
+
+    def group(self, object_id: int) -> Group | None:
+        """Return the group of an object, or of a deleted one of which a group may have something."""
+        record = self._objects.get(object_id)
+        return self._deleted.get(object_id) if record is None else record.group
+
+    def group_of(self, object_id: int) -> tuple[int, ...]:
+        """Return the existing objects of that group, in order of creation; none if there is no such group."""
+        group = self.group(object_id)
+        return () if group is None else tuple(sorted(group.members))
+
+    def stop_guards(self, group: Group) -> None:
+        """Evaluate no guards of a group any more, whose waiting calls were answered."""
+        for object_id in group.members:
+            self._waiting.pop(object_id, None)
+
+    def load(self, group: Group) -> None:
+        """Load a frozen group's data, if they are not loaded. Raises whatever unpickling raises."""
+        if group.data is not None:
+            group.install(*Reader(self.library, self._effects).load(group, group.data))
+
+    def replace_group(self, new: Group) -> None:
+        """Put a group in the place of those that its members are in. Members that do not exist here are deleted."""
+        new.codes = tuple(map(self.library.adopt, new.codes))
+        for object_id in [each for each in new.members if each not in self._objects]:
+            new.deleted[object_id] = Deleted.of(new.members.pop(object_id).info)
+        for old in dict.fromkeys(self._objects[object_id].group for object_id in new.members):
+            self._dissolve(old)
+        for record in new.members.values():
+            record.code = self.library.codes[record.code.id]
+        self._objects.update(new.members)
+        self._deleted.update(dict.fromkeys(new.deleted, new))
+
+    def add_code(self, group: Group, code: Code) -> Code:
+        """Let a group use a code. Returns the library's own ``Code`` of that id."""
+        if all(each.id != code.id for each in group.codes):
+            group.codes += (self.library.retain(code),)
+        return self.library.codes[code.id]
+
+    def add_classes(self, group: Group, received: Iterable[type], installed: Iterable[str]) -> None:
+        """Record classes of which a group may store instances."""
+        for cls in received:
+            if all(version_of(cls).id not in code.classes for code in group.codes):
+                self.add_code(group, self.library.code_of(cls))
+        group.installed += tuple(place for place in installed if place not in group.installed)
+
+    def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+        """Return the members that no handle and no other member keeps, after one has lost its last handle or is gone.
+
+        A search costs as much as a snapshot of the group, so the next comes only when the group may have doubled. It
+        takes two in a row to give a member up: a result may be on its way to a caller with a handle of it.
+        """
+        if not any(map(is_kept, group.members)):
+            return list(group.members)
+        group.until_search -= 1
+        if group.until_search > 0 or not _is_running(group):
+            return []
+        unreached = run(context, self._search, (group, is_kept))
+        if type(unreached) is Answer:  # It cannot be pickled, which the next snapshot reports.
+            unreached = []
+        garbage = sorted(set(unreached).intersection(group.unreached))
+        group.unreached = tuple(unreached)
+        group.until_search = max(FIRST_SEARCH, len(group.members) - len(unreached))
+        return garbage
+
+    def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+        """Forget deleted members of which nothing is left, and return the members that no kept one refers to."""
+        writer, ties = Writer(self.library, self._effects), self._effects.ties.of(group)
+        if group.deleted:
+            left = writer.reached_from(group, group.members, ties)
+            for object_id in group.deleted.keys() - left.objects - left.owners:
+                del group.deleted[object_id], self._deleted[object_id]
+        reached = writer.reached_from(group, filter(is_kept, group.members), ties).objects
+        return [object_id for object_id in group.members if object_id not in reached]
+
+    def _link(self, record: Record, given: list[int]) -> bool:
+        """Merge the groups of objects into that of ``record``. Returns whether any was another."""
+        others = dict.fromkeys(self._objects[each].group for each in given)
+        others.pop(record.group, None)
+        for other in others:
+            for group, winner in ((other, record.group), (record.group, other)):
+                names = {place: cls for code in reversed(winner.codes) for place, cls in code.names.items()}
+                align(group, names, self.library, self._effects, self._effects.ties)
+            self._merge(record.group, other)
+        return bool(others)
+
+    def _merge(self, group: Group, joining: Group) -> None:
         """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
-        for each in (one, other):
-            if not each.group:
-                each.group = each.info.object_id  # Unique, since no id is used twice.
-                self._groups[each.group] = {each.group: None}
-        if one.group == other.group:
+        if group is joining:
             return
-        group, joining = one.group, other.group
-        if len(self._groups[group]) < len(self._groups[joining]):
+        if len(group.members) + len(group.deleted) < len(joining.members) + len(joining.deleted):
             group, joining = joining, group
-        for member in self._groups.pop(joining):
-            self._objects[member].group = group
-            self._groups[group][member] = None
+        self._set_codes(group, (*group.codes, *joining.codes))
+        self.add_classes(group, (), joining.installed)
+        self._dissolve(joining)
+        for record in joining.members.values():
+            record.group = group
+        group.members.update(joining.members)
+        group.deleted.update(joining.deleted)
+        self._deleted.update(dict.fromkeys(joining.deleted, group))
+
+    def _set_codes(self, group: Group, codes: Iterable[Code]) -> None:
+        before, group.codes = group.codes, tuple(map(self.library.retain, dict.fromkeys(codes)))
+        for code in before:
+            self.library.release(code)
+
+    def _dissolve(self, group: Group) -> None:
+        self._set_codes(group, ())
+        for object_id in group.deleted:
+            self._deleted.pop(object_id, None)
+
+    # Flags and names of methods.
 
     def kinds_of(self, entries: Iterable[Entry]) -> set[Kind]:
         """Return which user code these entries would run. Commands that cannot be decoded are left out."""
@@ -442,7 +574,33 @@ class ObjectTable:
         record = self._objects.get(object_id)
         if record is None:
             raise NoSuchObject(f"The handle given as an argument is of object {object_id}, which was deleted.")
+        if not _is_running(record.group):
+            raise _Refused(_unusable(object_id, record))
         return record.instance
+
+
+def _is_running(group: Group) -> bool:
+    return group.frozen is None and group.data is None
+
+
+def _unusable(object_id: int, record: Record | None) -> Answer:
+    """Return the answer to the use of an object that is deleted, frozen or not loaded."""
+    if record is None:
+        return no_such_id(object_id)
+    if record.group.frozen is not None:
+        return record.group.frozen.answer
+    return refuse(StorageError(f"This replica could not load the object with id {object_id}. Try again."))
+
+
+def no_such_id(object_id: int) -> Answer:
+    """Return the refusal for an id that no object has."""
+    return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
+
+
+def no_method(info: ObjectInfo, method: str) -> AttributeError:
+    """Return the error for a method that an object does not have."""
+    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}")
 
 
 def _sendable(instance: Any, operator: str, result: Any) -> Any:
@@ -452,7 +610,9 @@ def _sendable(instance: Any, operator: str, result: Any) -> Any:
     return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
 
 
-def _guard_of(record: _Object, call: Call) -> Guard:
+def _guard_of(record: Record, call: Call) -> Guard:
+    if not record.info.methods.get(call.method, 0) & _GUARDED:  # An upgrade has removed the guard, or the method.
+        return Guard(lambda _: True, (), (), {})
     return guard_of(getattr(record.instance, call.method))
 
 
@@ -487,6 +647,8 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
 
 def raised(error: BaseException) -> Answer:
     """Return an exception as an answer."""
+    if type(error) is _Refused:
+        return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({codec.said(error)})")
     return Answer(Outcome.RAISED, encode_exception(error))

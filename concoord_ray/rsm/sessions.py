@@ -24,15 +24,17 @@ from concoord_ray.rsm.wait_queue import has_run
 if TYPE_CHECKING:
     from concoord_ray.rsm.wait_queue import Primitive, Waiter
 
+Ranges = tuple[tuple[int, int], ...]
+
 
 class Intervals:
     """A set of integers as sorted, disjoint, non-adjacent ranges [first, last]."""
 
     __slots__ = ("_firsts", "_lasts")
 
-    def __init__(self) -> None:
-        self._firsts: list[int] = []
-        self._lasts: list[int] = []
+    def __init__(self, ranges: Ranges = ()) -> None:
+        self._firsts = [first for first, _ in ranges]
+        self._lasts = [last for _, last in ranges]
 
     def __contains__(self, number: int) -> bool:
         if not self._lasts or number > self._lasts[-1]:
@@ -56,7 +58,7 @@ class Intervals:
         self._firsts[low:high] = [first]
         self._lasts[low:high] = [last]
 
-    def ranges(self) -> tuple[tuple[int, int], ...]:
+    def ranges(self) -> Ranges:
         """Return the ranges in order."""
         return tuple(zip(self._firsts, self._lasts, strict=True))
 
@@ -104,7 +106,7 @@ class _Calls(NamedTuple):
 class EndedSessions:
     """The calls executed by recently ended sessions, so that no late retry is told that it had no effect."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int = 10_000) -> None:
         self._limit = limit
         self._calls: dict[int, _Calls] = {}
         self._has_forgotten = False
@@ -121,6 +123,16 @@ class EndedSessions:
         if len(self._calls) > self._limit:
             del self._calls[next(iter(self._calls))]
             self._has_forgotten = True
+
+    def stored(self) -> tuple[dict[int, tuple[Ranges, Ranges]], bool]:
+        """Return the executed and the withdrawn calls of each session, and whether sessions were forgotten."""
+        calls = {session: (each.executed.ranges(), each.waited.ranges()) for session, each in self._calls.items()}
+        return calls, self._has_forgotten
+
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], has_forgotten: bool) -> None:
+        """Replace the contents by what ``stored`` has returned."""
+        self._calls = {session: _Calls(*map(Intervals, both)) for session, both in calls.items()}
+        self._has_forgotten = has_forgotten
 
     def error(self, session: int, seq: int) -> ConcoordError:
         """Return the error for call ``seq`` of a session that does not exist."""
@@ -226,6 +238,21 @@ class Keepers:
     def __len__(self) -> int:
         return len(self._on_object)
 
+    def stored(self) -> tuple[list[int], list[tuple[int, Hold, bool]]]:
+        """Return the objects that end with their last hold, and all holds as (session, hold, whether it is giving)."""
+        holds = [(session, *each) for session, of_session in self._of_session.items() for each in of_session.items()]
+        return list(self._on_object), holds
+
+    def restore(self, objects: list[int], holds: list[tuple[int, Hold, bool]]) -> None:
+        """Replace the contents by what ``stored`` has returned."""
+        self._of_session, self._on_object = {}, {object_id: {} for object_id in objects}
+        for session, hold, is_giving in holds:
+            self.add(session, (hold,), is_giving=is_giving)
+
+    def is_kept(self, object_id: int) -> bool:
+        """Return whether a session holds an object, or it lives until it is deleted."""
+        return bool(self._on_object.get(object_id, True))
+
     def kept_by(self, session: int) -> tuple[Hold, ...]:
         """Return the holds of a session."""
         return tuple(self._of_session.get(session, ()))
@@ -254,9 +281,7 @@ class Keepers:
         gone = [hold for hold in holds if hold in self._of_session.get(session, ())]
         for hold in gone:
             self._remove(session, hold)
-        unkept = [hold.object_id for hold in gone if not self._on_object.get(hold.object_id, True)]
-        self.forget(unkept)
-        return unkept
+        return [hold.object_id for hold in gone if not self.is_kept(hold.object_id)]
 
     def end(self, session: int) -> list[int]:
         """Remove the holds of a session whose process has ended. Return the objects that no session keeps now."""

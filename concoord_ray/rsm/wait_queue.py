@@ -56,9 +56,15 @@ class Timers:
     def __len__(self) -> int:
         return len(self._heap)
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Return the state for snapshots, without dead timers: they would bring their waiters along."""
-        return {**vars(self), "_heap": sorted(timer for timer in self._heap if timer.is_live)}
+    def live(self) -> list[Waiter | Alarm]:
+        """Return the waiters and alarms that have a deadline, in the order in which they come due."""
+        return [timer.of for timer in sorted(self._heap) if timer.is_live]
+
+    def reset(self, live: Iterable[Waiter | Alarm]) -> None:
+        """Replace all timers by the deadlines of these."""
+        self._heap = []
+        for each in live:
+            self.set(each)
 
     def set(self, of: Waiter | Alarm) -> None:
         """Add the deadline of a waiter or alarm, if it has one."""
@@ -294,51 +300,50 @@ class ReadOnlyEffects:
 
     def changing(self) -> None:
         """See ``Effects``."""
-        _refuse("acquire, release or wake")
+        self._refuse("acquire, release or wake")
 
     def random(self) -> random.Random:
         """See ``Effects``."""
-        _refuse("draw random numbers")
+        self._refuse("draw random numbers")
 
     def next_token(self) -> int:
         """See ``Effects``."""
-        _refuse("draw a token")
+        self._refuse("draw a token")
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """See ``Effects``."""
-        _refuse("set an alarm")
+        self._refuse("set an alarm")
 
     def parked(self, waiter: Waiter) -> None:
         """See ``Effects``."""
-        _refuse("block")
+        self._refuse("block")
 
     def waits(self, waiter: Waiter) -> bool:
         """See ``Effects``."""
-        _refuse("wake a waiting call")
+        self._refuse("wake a waiting call")
 
     def answer(self, waiter: Waiter, result: Any) -> None:
         """See ``Effects``."""
-        _refuse("wake a waiting call")
+        self._refuse("wake a waiting call")
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """See ``Effects``."""
-        _refuse("be granted anything")
+        self._refuse("be granted anything")
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         """See ``Effects``."""
-        _refuse("hold anything")
+        self._refuse("hold anything")
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """See ``Effects``."""
-        _refuse("release anything")
+        self._refuse("release anything")
 
     def describe(self, session: int) -> str:
         """See ``Effects``."""
         return self._effects.describe(session)
 
-
-def _refuse(what: str) -> NoReturn:
-    raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")
 
 
 class WaitQueue:
@@ -508,6 +513,15 @@ class GuardQueue(Primitive):
         """See ``Primitive``."""
         self._forget_if_empty(waiter.note.condition)
 
+    def regroup(self, sees_arguments: Callable[[Call], bool]) -> None:
+        """Sort the waiting calls by their conditions again, after the guards have changed."""
+        waiters = sorted((each for queue in self.queues() for each in queue), key=lambda each: each.note.arrival)
+        self._queues = {}
+        for waiter in waiters:
+            condition = self.condition(waiter.note.call, sees_arguments=sees_arguments(waiter.note.call))
+            waiter.note = waiter.note._replace(condition=condition)
+            self._queues.setdefault(condition, WaitQueue()).append(waiter)
+
     def take_ready(self, holds: Callable[[Call], bool]) -> Ready | None:
         """Take out the earliest call whose guard holds, or one whose guard raises. ``holds`` evaluates a guard."""
         best: Waiter | None = None
@@ -534,3 +548,5 @@ class GuardQueue(Primitive):
         queue = self._queues.get(condition)
         if queue is not None and len(queue) == 0:
             del self._queues[condition]
+        if not self._queues:  # As a new one, since snapshots leave it out.
+            self._arrivals = 0

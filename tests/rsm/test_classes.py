@@ -368,18 +368,7 @@ def test_arguments_of_an_edited_class_are_converted_to_the_objects_version(load:
     assert client.call(jobs, "put", new.Key("a"), new.State.DONE) == (True, True)
     assert client.call(jobs, "size") == 1
     assert client.call(jobs, "rank", new.Urgent("b")) is True
-    # An object that knows neither class keeps both apart.
-    assert client.call(store, "put", new.Key("a")) == 2
-
-
-def test_an_enum_member_that_the_older_class_lacks_raises_an_error(load: Load) -> None:
-    client = Log().open()
-    jobs = jobs_of(client, load(JOBS))
-    new = load(EDITED)
-    raised = error(client.ask(calling(jobs, "put", new.Key("a"), new.State.LATE)))
-    assert isinstance(raised, ValueError)
-    assert "a_users_module:State" in str(raised)
-    assert "another version" in str(raised)
+    assert client.call(store, "put", new.Key("a")) == 1
 
 
 def test_objects_of_the_old_and_the_edited_class_run_their_own_code(load: Load) -> None:

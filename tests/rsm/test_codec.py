@@ -17,7 +17,8 @@ import pytest
 
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.rsm import classes, codec
-from concoord_ray.rsm.codec import ChunkedBytes, Types, decode_class, encode_class
+from concoord_ray.rsm.codec import ChunkedBytes, encode_class
+from concoord_ray.rsm.identity import ClassTable
 from tests.rsm.log import Log, calling, creation, no_handles, result
 
 
@@ -386,7 +387,7 @@ def description(cls: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("cls", [Planet, Coordinate, Creature, State, Permission, Level])
 def test_enum_members_keep_their_attributes(cls: Any) -> None:
-    copy, _ = decode_class(encode_class(cls), Types())
+    copy = ClassTable({}).load(encode_class(cls))
     assert copy is not cls
     assert description(copy) == description(cls)
 

@@ -464,7 +464,7 @@ def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
     for item in (hub, *items):
         client.send(Delete(item))
     client.send(Delete(waiting))
-    assert not table._groups
+    assert table.group(hub) is None
 
 
 def test_reads_do_not_link_objects() -> None:

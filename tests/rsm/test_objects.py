@@ -30,6 +30,7 @@ from concoord_ray.rsm.command import (
     encode_message,
 )
 from concoord_ray.rsm.context import Scope
+from concoord_ray.rsm.identity import ClassTable
 from concoord_ray.rsm.methods import method_flags, readonly, when
 from concoord_ray.rsm.objects import raised, value
 from tests.rsm.log import Handle, Log, calling, creation, error, no_handles, refused, result
@@ -138,9 +139,9 @@ def test_a_class_is_dropped_with_its_last_object() -> None:
     one, other = client.create(Counter), client.create(Counter)
     table = log.executors[0]._objects
     client.send(Delete(one))
-    assert len(table._classes) == 1
+    assert len(table.library.codes) == 1
     client.send(Delete(other))
-    assert table._classes == {}
+    assert table.library.codes == {}
 
 
 # Arguments.
@@ -177,7 +178,7 @@ def test_undecodable_arguments_raise_an_error() -> None:
     ("args", "kwargs"), [((), {}), ((1, 2), {}), ((1,), {"a": 2}), (([],), {}), (((),), {"x": None})]
 )
 def test_arguments_survive_encoding(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    assert codec.decode_arguments(codec.encode_arguments(args, kwargs), no_handles, codec.Types()) == (args, kwargs)
+    assert ClassTable({}).arguments(codec.encode_arguments(args, kwargs), no_handles) == (args, kwargs)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +188,7 @@ def test_arguments_survive_encoding(args: tuple[Any, ...], kwargs: dict[str, Any
 )
 def test_plain_arguments_keep_their_type_and_value(given: Any) -> None:
     for args, kwargs in (((given,), {}), ((), {"b": given, "a": None})):
-        decoded = codec.decode_arguments(codec.encode_arguments(args, kwargs), no_handles, codec.Types())
+        decoded = ClassTable({}).arguments(codec.encode_arguments(args, kwargs), no_handles)
         assert repr(decoded) == repr((args, kwargs))
 
 
@@ -498,7 +499,7 @@ def test_the_class_of_a_reconstructed_object_is_dropped_with_it() -> None:
     counter = client.create(Counter)
     client.ask(construct_again(counter, 3))
     client.send(Delete(counter))
-    assert log.executors[0]._objects._classes == {}
+    assert log.executors[0]._objects.library.codes == {}
 
 
 class Shelf:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import builtins
+import re
 import sys
-import traceback
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.errors import StorageError
-from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.executor import Executor
-from concoord_ray.rsm.snapshot import Interrupted, SnapshotFailed, SnapshotUnusable
+from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable
 from tests.rsm.log import Client, calling
 from tests.rsm.restored import RestoredLog
 from tests.rsm.samples import Register
@@ -241,7 +240,7 @@ PARTS = pytest.mark.parametrize(
 
 @PARTS
 @pytest.mark.usefixtures("out_of_order")
-def test_a_failed_restore_names_the_object_and_changes_nothing(part: Any, code: str) -> None:
+def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(part: Any, code: str) -> None:
     log = RestoredLog()
     client, holder = held(log)
     client.call(holder, "hold", [part])
@@ -249,15 +248,15 @@ def test_a_failed_restore_names_the_object_and_changes_nothing(part: Any, code: 
     executor = Executor("here")
     break_down()
     for _ in range(2):
-        named = rf"slot 5 cannot be restored because of Holder, object {holder} called 'held', or .*: {code} of .*\)"
-        with pytest.raises(SnapshotUnusable, match=named) as failed:
-            executor.restore(data)
-        assert (failed.value.object_id, failed.value.class_name) == (holder, "Holder")
-        assert "put right on this node" in str(failed.value)
-        assert (executor.next_slot, executor._objects.instances()) == (0, [])
+        executor.restore(data)
+        assert list(executor.unreadable) == [holder]
+        assert re.search(rf"{code} of .*\)", executor.unreadable[holder])
+        assert [info.name for info, _ in executor._objects.instances()] == ["before", "after"]
+        data = executor.snapshot()
     delattr(builtins, _SWITCH)
     executor.restore(data)
-    assert executor.next_slot == 5
+    assert executor.unreadable == {}
+    assert len(executor._objects.instance("here", holder).held) == 1
 
 
 @PARTS
@@ -270,41 +269,11 @@ def test_a_failed_snapshot_names_the_object_and_the_log_goes_on(part: Any, code:
     break_down()
     with pytest.raises(SnapshotFailed, match=rf"No snapshot.*{code} of") as failed:
         log.executors[0].snapshot()
-    assert failed.value.object_id == (None if part is OfKind else holder)  # Any object may use a class.
+    assert failed.value.object_id == holder
     delattr(builtins, _SWITCH)
     client.call(holder, "hold", None)
     log.restore()
     assert client.ask(calling(holder, "hold", 1)).outcome is not None
-
-
-@pytest.mark.parametrize("restores_itself", [False, True])
-def test_snapshots_can_be_interrupted_while_they_are_written_or_verified(restores_itself: bool) -> None:
-    """Only snapshots of objects with their own code for restoring are verified."""
-    log = RestoredLog()
-    client, holder = held(log)
-    client.call(holder, "hold", [HasSetState() if restores_itself else None, "x" * 100_000])
-    executor = log.executors[0]
-
-    def take(patience: int) -> ChunkedBytes:
-        asked = iter(range(patience))
-
-        def go_on() -> None:
-            if next(asked, None) is None:
-                raise Interrupted
-
-        return executor.snapshot(go_on=go_on)
-
-    whole, patience, is_read = executor.snapshot(), 0, False
-    while True:
-        try:
-            assert take(patience) == whole
-            break
-        except Interrupted as interrupted:
-            frames = traceback.extract_tb(interrupted.__traceback__)
-            is_read = is_read or any(frame.name == "cut" for frame in frames)
-            patience += 1
-    assert patience > 2
-    assert is_read == restores_itself
 
 
 def test_unusable_snapshots_are_storage_errors() -> None:

@@ -257,6 +257,7 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
 def test_snapshots_contain_all_state_of_the_executor() -> None:
     given = {"_ensemble", "_config", "_max_payload_bytes", "_few_bytes", "_first_token"}
     passing = {"_applied", "_draws", "_may_have_timers", "_refusing", "_stamped_slot"}
+    passing |= {"_frozen_with_holders", "unreadable"}
     assert set(vars(Executor("here"))) == set(STATE) | given | passing
 
 
@@ -377,16 +378,14 @@ def test_the_header_has_ensemble_slot_view_and_python_version() -> None:
 
 def _spoiled(data: bytes) -> dict[str, bytes]:
     size = int.from_bytes(data[6:10], "big")
-    other = encode_message(snapshot.SnapshotHeader("here", 5, python=(2, 7)))
     return {
         "empty": b"",
         "garbage": b"garbage that is long enough",
         "cut in the header": data[: size // 2],
         "cut": data[:-20],
         "another format": data[:4] + b"\x00\xff" + data[6:],
-        "another python": data[:6] + len(other).to_bytes(4, "big") + other + data[10 + size :],
         "a damaged header": data[:10] + bytes(size) + data[10 + size :],
-        "a damaged pickle": data[: 10 + size] + b"\x80\x05garbage.",
+        "a damaged core": data[: 10 + size] + b"\x80\x05garbage.",
     }
 
 

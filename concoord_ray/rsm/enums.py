@@ -1,0 +1,109 @@
+"""Pickling of enums that are sent by value, and of their members.
+
+Enums are open, as in Protocol Buffers: a member that the reader's version of the enum lacks keeps its name and value,
+equals only itself, and is an ordinary member again for a reader that has it. Iteration does not show it.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import operator
+from typing import Any
+
+#: The attribute of an enum that has the members of its other versions, by name.
+_UNKNOWN = "__concoord_unknown__"
+#: In the state of an enum, by name: the attributes that its members have of their own.
+_ATTRIBUTES = ""
+
+
+def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, Any]) -> tuple[tuple[Any, ...], Any]:
+    """Complete what cloudpickle pickles of an enum: the arguments of ``make_enum``, and the state for ``fill_enum``.
+
+    cloudpickle makes the members anew, from their values alone. So aliases and the names of combined flags are lost,
+    and whatever a ``__new__`` or ``__init__`` of the enum gives its members. Here each comes as what it is.
+    """
+    members = cls.__members__
+    own = {
+        name: {key: value for key, value in vars(each).items() if key[:1] != "_" or key[-1:] != "_"}
+        for name, each in members.items()
+    }
+    state = {name: value for name, value in state.items() if name not in members and name != _UNKNOWN}
+    values = {name: each._value_ for name, each in members.items()}
+    data = {name: _data_of(each) for name, each in members.items()}
+    return (*args[:3], values, *args[4:-1], data), {**state, _ATTRIBUTES: own}
+
+
+def _data_of(member: enum.Enum) -> tuple[Any, ...]:
+    """Return the arguments that make a member's value, if the enum is also an int, a str or the like."""
+    cls: Any = type(member)
+    kind = cls._member_type_
+    if hasattr(kind, "__getnewargs__"):
+        return tuple(kind.__getnewargs__(member))
+    return tuple(kind.__reduce__(member)[1]) if "__reduce__" in vars(kind) and kind is not object else ()
+
+
+def make_enum(
+    bases: tuple[Any, ...], name: str, qualname: str, values: dict[str, Any], module: str, _: None, data: dict[str, Any]
+) -> type[enum.Enum]:
+    """Make an enum that has its members, and nothing else yet."""
+    waiting = iter(values)
+
+    def new(cls: Any, *_: Any) -> Any:
+        name = next(waiting)
+        member = cls._member_type_.__new__(cls, *data[name])
+        member._value_ = values[name]
+        return member
+
+    metaclass: Any = type(bases[-1])
+    namespace = metaclass.__prepare__(name, bases)
+    for member, value in {"__new__": new, "__init__": lambda *_: None, **values}.items():
+        namespace[member] = value
+    cls: Any = metaclass(name, bases, namespace)
+    for made in ("__init__", "__new_member__"):
+        if made in vars(cls):
+            delattr(cls, made)
+    cls.__module__, cls.__qualname__ = module, qualname
+    return cls  # type: ignore[no-any-return]
+
+
+def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
+    """Give the members of a class their attributes, if it is an enum; the rest of its state is left."""
+    for name, attributes in state.get(_ATTRIBUTES, {}).items():
+        vars(cls[name]).update(attributes)
+    return {name: value for name, value in state.items() if name != _ATTRIBUTES}
+
+
+def reduce_member(member: enum.Enum, names: tuple[str, ...]) -> tuple[Any, ...]:
+    """Return how to pickle a member of an enum that has members of these names."""
+    if member._name_ in vars(type(member)).get(_UNKNOWN, ()):
+        names = (*names, member._name_)
+    return member_of, (type(member), member._name_, member._value_, _data_of(member), names)
+
+
+def member_of(cls: Any, name: str | None, value: Any, data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
+    """Return the member of ``cls`` for one of another version of it, whose members had these ``names``.
+
+    Names count first, since ``auto()`` renumbers. A member was renamed if its value has a name that the writer lacked.
+    """
+    members = cls.__members__
+    if name in members:
+        return members[name]
+    key: Any = name
+    if issubclass(cls, enum.Flag):  # Combinations have no name in Python 3.10, and are known by their bits.
+        known_bits = functools.reduce(operator.or_, (each._value_ for each in members.values()), 0)
+        if issubclass(cls, int) or not value & ~known_bits:
+            return cls(value)
+        key = value
+    elif name not in names and cls._missing_.__module__ != enum.__name__:  # The enum makes such members itself.
+        return cls(value)
+    for other, member in members.items():
+        if other not in names and member._value_ == value:
+            return member
+    if _UNKNOWN not in vars(cls):
+        setattr(cls, _UNKNOWN, {})
+    unknown = vars(cls)[_UNKNOWN]
+    if key not in unknown:
+        member = unknown[key] = cls._member_type_.__new__(cls, *data)
+        member._name_, member._value_ = name, value
+    return unknown[key]
