@@ -46,7 +46,7 @@ from concoord_ray.errors import (
 
 if TYPE_CHECKING:
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated
+    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated, upgrade
     from concoord_ray.determinism import NondeterminismWarning
     from concoord_ray.ensemble import (
         Ensemble,
@@ -176,6 +176,7 @@ __all__ = [
     "shutdown",
     "status",
     "takes",
+    "upgrade",
     "when",
 ]
 
@@ -185,7 +186,7 @@ __all__ = [
 _HOMES = {
     name: module
     for module, *names in (
-        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated"),
+        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated", "upgrade"),
         ("determinism", "NondeterminismWarning"),
         (
             "ensemble",

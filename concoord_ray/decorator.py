@@ -1,4 +1,5 @@
-"""Provide ``@replicated``, which makes a class usable for replicated objects, and leaves it an ordinary class.
+"""Provide ``@replicated``, which makes a class usable for replicated objects, and leaves it an ordinary class;
+and ``upgrade``, which gives an existing object another class.
 
 ``remote``, ``options`` and ``aio`` are set on the class itself, so its name keeps its meaning in Python, in its own
 methods and elsewhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``Money.ZERO``, ``Money | None``. Only
@@ -11,22 +12,25 @@ import hashlib
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Mapping
-from types import FrameType
+from collections.abc import Callable, Iterable, Mapping
+from types import FrameType, FunctionType
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast, overload
 from weakref import WeakKeyDictionary, WeakSet
+
+import msgspec
 
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment
 from concoord_ray.cluster.refs import Lifeline
 from concoord_ray.determinism import Determinism, check
-from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, init
+from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, get, init
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.handle import Handle, resolved, resolved_async
-from concoord_ray.rsm.classes import goes_by_value, read_again, replicable, version_of
-from concoord_ray.rsm.codec import encode_arguments, encode_class
-from concoord_ray.rsm.command import PLAIN_TYPES, About, Create, ObjectInfo
+from concoord_ray.rsm.classes import found_at, goes_by_value, pin, read_again, replicable, version_of
+from concoord_ray.rsm.codec import encode, encode_arguments, encode_class
+from concoord_ray.rsm.command import PLAIN_TYPES, About, Create, ObjectInfo, Upgrade, encode_message
 from concoord_ray.rsm.context import executing
+from concoord_ray.rsm.library import PYTHON, OtherPython
 from concoord_ray.rsm.methods import OnClass, check_names, functions, method_flags, method_help, static
 
 T = TypeVar("T")
@@ -141,18 +145,35 @@ _last_shipped: WeakKeyDictionary[type, _Shipped] = WeakKeyDictionary()
 
 def _shipped(cls: type) -> _Shipped:
     """Encode a class as it is now: new objects have its attributes as last changed."""
+    pin(cls.__module__)
     encoded, last = encode_class(cls), _last_shipped.get(cls)
     if last is None or last.encoded != encoded:
+        methods = method_flags(cls)
         if goes_by_value(cls):
             read_again(cls)
             encoded = encode_class(cls)
             class_id = version_of(cls).id
         else:
-            class_id = hashlib.blake2b(encoded, digest_size=16).digest()
-        methods, is_ours = method_flags(cls), cls.__module__.startswith(_OURS)
-        about = About(class_id) if is_ours else About(class_id, _place(cls), method_help(cls, methods))
+            class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
+        about = About(class_id)
+        if not cls.__module__.startswith(_OURS):
+            about = About(class_id, _place(cls), method_help(cls, methods), cls.__module__, _source(cls), PYTHON[1])
         last = _last_shipped[cls] = _Shipped(encoded, methods, about)
     return last
+
+
+def _source(cls: type) -> bytes:
+    """Return a digest of the text of a class and of the classes that it uses; empty if its own is unknown."""
+    uses = version_of(cls).uses if goes_by_value(cls) else ()
+    texts = [_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
+    return hashlib.blake2b("".join(texts).encode(errors="replace"), digest_size=16).digest() if texts[0] else b""
+
+
+def _text(cls: Any) -> str:
+    try:
+        return inspect.getsource(cls)
+    except (OSError, TypeError, SyntaxError):  # As in ``_place``; or its file has been edited.
+        return ""
 
 
 def _place(cls: type) -> str:
@@ -245,11 +266,11 @@ def _is_method(frame: FrameType, cls: type) -> bool:
 
 
 class EditedClassWarning(UserWarning):
-    """An existing object is of another version of its class, and keeps that version's methods."""
+    """An existing object is of another version of its class, and keeps that version's methods until ``upgrade``."""
 
 
 def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
-    if info.about.class_id == creation.about.class_id or cls in _warned:
+    if info.about.class_id == creation.about.class_id or cls in _warned or cls.__module__.startswith(_OURS):
         return
     _warned.add(cls)
     theirs, ours = (
@@ -258,8 +279,8 @@ def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
     )
     text = (
         f"The object called {info.name!r} exists, and was made from another version of {creation.origin} ({theirs}) "
-        f"than the one here ({ours}). Its methods do what the other version says. For the code here, create an object "
-        f"of another name, or concoord.delete({info.name!r}) first, which loses what it holds."
+        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
+        f"its state: concoord.upgrade({info.name!r}, {cls.__name__})."
     )
     _warn(text, EditedClassWarning)
 
@@ -329,8 +350,7 @@ def replicated(
     are executed one at a time, in the same order on every replica.
 
     A handle among the arguments reaches a method as the object itself, and a replicated object in a result, also
-    ``self``, reaches the caller as its handle. Give an object that others keep a name: without one it ends with its
-    last handle, and what they keep of it then reaches callers as a copy.
+    ``self``, reaches the caller as its handle. An object without a name lives as long as another one stores it.
 
     A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
     of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates one
@@ -345,9 +365,9 @@ def replicated(
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
         options = {"name": None if name is None else checked_object_name(name), "ensemble": ensemble}
-        methods = method_flags(decorated)
-        check_names(decorated, methods)
-        check(decorated, methods, determinism)
+        _check(decorated, determinism)
+        if executing() is None:  # Else a replica is importing it, for an object that uses it as a library.
+            pin(decorated.__module__)
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
                 setattr(decorated, attribute, replicable(member))
@@ -357,6 +377,77 @@ def replicated(
         return cast("ReplicatedClass[P, Handle[T]]", decorated)
 
     return decorate if cls is None else decorate(cls)
+
+
+def _check(cls: type, determinism: Determinism) -> None:
+    methods = method_flags(cls)
+    check_names(cls, methods)
+    check(cls, methods, determinism)
+
+
+def upgrade(
+    name_or_handle: str | Handle[Any],
+    cls: Any,
+    migrate: Callable[[Any], object] | None = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    ensemble: str | None = None,
+) -> Handle[Any]:
+    """Give an object a new class, as one command of the log, and return its handle.
+
+    State, identity, holders and waiters stay, and all handles reach the new code. ``migrate(obj)`` adapts the object's
+    attributes, and must be deterministic, like a method. If it raises, so does this call, and nothing has changed.
+    Stored values get the new versions of the classes that ``cls`` uses, and of ``classes``. A quarantine ends.
+
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If it has had the version
+    before, as when an old worker starts again, it keeps its later one, and EditedClassWarning says so. ``force=True``
+    upgrades and migrates in both cases, for example to roll back. ``ensemble`` is by default that of the decorator.
+    """
+    decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
+    if isinstance(decorated, ReplicatedClass):
+        cls, ensemble = decorated._cls, ensemble or decorated._ensemble
+    elif isinstance(cls, type):
+        _check(cls, "refuse")
+    classes = tuple(classes)
+    if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
+        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if isinstance(migrate, FunctionType):
+        pin(migrate.__module__ or "")
+        _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+    handle = name_or_handle
+    if not isinstance(handle, Handle):
+        handle = get(handle, ensemble=ensemble or DEFAULT_ENSEMBLE)
+    others, (encoded, methods, about) = _by_id(classes), _shipped(cls)
+    pickled = b"" if migrate is None else encode(migrate)
+    command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)
+    info = _send_upgrade(handle, command)
+    handle.concoord_update(info)
+    if info.about.class_id != about.class_id:
+        text = (
+            f"{handle!r} has had this version of {cls.__name__} before, and keeps its later one (version "
+            f"{info.version}). To go back, upgrade with force=True."
+        )
+        _warn(text, EditedClassWarning)
+    return handle
+
+
+def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
+    return {shipped.about.class_id: shipped.encoded for shipped in map(_shipped, classes)}
+
+
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
+    """Send an upgrade; again with this process's version of each class that the replicas have for another Python."""
+    while True:
+        try:
+            info: ObjectInfo = handle.concoord_attachment().client.call(command)
+            return info
+        except OtherPython as error:
+            found = found_at(*error.place.partition(":")[::2])
+            spares = {**command.spares, **_by_id([found] if isinstance(found, type) else [])}
+            if spares.keys() == command.spares.keys():
+                raise
+            command = msgspec.structs.replace(command, spares=spares)
 
 
 def attach_or_init(ensemble: str) -> Attachment:

@@ -25,11 +25,13 @@ from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment
 from concoord_ray.cluster.ray_private import OwnRefs
 from concoord_ray.cluster.refs import WATCHER, Lifeline, value_for_ref
-from concoord_ray.errors import NoSuchObject
+from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.rsm.classes import pin
 from concoord_ray.rsm.codec import Placeholder, Reference, encode_arguments
-from concoord_ray.rsm.command import Call, Entry, Help, MethodFlag, ObjectInfo, Reply, encode_message
+from concoord_ray.rsm.command import Call, Entry, Help, Lookup, MethodFlag, ObjectInfo, Reply, encode_message
 from concoord_ray.rsm.context import IN_TASK
 from concoord_ray.rsm.methods import OPERATORS, method_help, signature_of
+from concoord_ray.rsm.objects import no_method
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -318,6 +320,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         self._info = info
         #: None if the object exists until it is deleted, as every named one does.
         self._lifeline = lifeline
+        pin(info.about.module)
         super().__init__()
 
     @property
@@ -346,11 +349,17 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return self.__copy__()
 
     def __getattr__(self, name: str) -> Method[..., Any]:
-        info = self.__dict__.get("_info")
-        flags = None if info is None else info.methods.get(name)
+        if "_info" not in self.__dict__:
+            raise AttributeError(f"'handle' object has no public method {name!r}")
+        if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
+            try:
+                client = self.concoord_attachment().client
+                self.concoord_update(client.call(Lookup("", self._info.object_id), readonly=True))
+            except (ConfigurationError, NoSuchObject) as error:
+                raise no_method(self._info, name) from error
+        flags = self._info.methods.get(name)
         if flags is None:
-            kind = "handle" if info is None else info.class_name
-            raise AttributeError(f"{kind!r} object has no public method {name!r}")
+            raise no_method(self._info, name)
         handle = self.__copy__()  # A method that refers to this handle would make a cycle, which is collected late.
         if flags & MethodFlag.TAKES:  # A caller interrupted while looking up ``release`` could not call it.
             for other, others in self._info.methods.items():
@@ -379,6 +388,18 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_reference(self) -> tuple[str, int]:
         """See ``Reference``."""
         return self._ensemble, self._info.object_id
+
+    def concoord_info(self) -> ObjectInfo:
+        """Return what this handle knows about its object."""
+        return self._info
+
+    def concoord_update(self, info: ObjectInfo) -> None:
+        """Take over the methods of a later version of the object."""
+        if info.version >= self._info.version and info != self._info:
+            before, self._info = self._info, info
+            for name in before.methods:
+                self.__dict__.pop(name, None)
+            object.__setattr__(self, "__class__", type(self.__copy__()))  # It has the operators.
 
     def concoord_methods(self) -> Container[str]:
         """See ``ObjectManager``."""

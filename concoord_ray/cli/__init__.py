@@ -35,6 +35,7 @@ SUBCOMMANDS = {
     "recover": "operate",
     "kill-session": "operate",
     "shutdown": "operate",
+    "upgrade": "upgrade",
     "web": "web",
 }
 #: Modules that only some commands need: the name of the package, and what to install for it.

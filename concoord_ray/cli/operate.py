@@ -407,6 +407,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "class": report.origin,
         "source": info.about.place or None,
         "version": info.about.class_id.hex(),
+        "version_number": info.version,
         "methods": {name: _kind(flags) for name, flags in info.methods.items()},
         "arguments": info.given,
         "size_bytes": report.size_bytes,
@@ -426,6 +427,7 @@ def report_as_text(report: ObjectReport) -> str:
         (
             ("class", report.origin),
             ("source", info.about.place or "comes with concoord_ray"),
+            ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
             ("methods", ", ".join(methods)),
             ("size", size),
             ("repr", report.text),

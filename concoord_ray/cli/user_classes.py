@@ -122,14 +122,7 @@ def locate(name: str) -> ClassLocation:
 
 def load(place: ClassLocation) -> type:
     """Import the module of a class that was found, and return the class. Raises ConfigurationError if that fails."""
-    real = _shipped_module(place.module, place.class_name) if place.top is None else None
-    try:
-        module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
-        found = getattr(module, place.class_name, None)
-    except KeyboardInterrupt:
-        raise
-    except BaseException as error:  # User code may raise anything, also SystemExit.
-        raise ConfigurationError(f"{place.module!r} cannot be imported: {_where_and_what(error, place)}.") from error
+    module, found = _look_up(place)
     if isinstance(found, type):
         return found
     if found is not None:
@@ -140,6 +133,27 @@ def load(place: ClassLocation) -> type:
         f"The module {place.module!r} ({place.source or module.__name__}) has no class {place.class_name!r}."
         f"{_meant(place.class_name, classes) or others}"
     )
+
+
+def load_function(name: str) -> Any:
+    """Import the module of "module.function", and return the function. Raises ConfigurationError if that fails."""
+    found = _look_up(locate(name))[1] if "." in name else None
+    if not callable(found):
+        raise ConfigurationError(f"{name!r} names no function: give module.function.")
+    return found
+
+
+def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
+    """Import a module, and return it with what it has under the name, or None."""
+    real = _shipped_module(place.module, place.class_name) if place.top is None else None
+    try:
+        module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
+        found = getattr(module, place.class_name, None)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # User code may raise anything, also SystemExit.
+        raise ConfigurationError(f"{place.module!r} cannot be imported: {_where_and_what(error, place)}.") from error
+    return module, found
 
 
 def _inside(top: ModuleSpec, inner: list[str], name: str) -> ModuleSpec | None:

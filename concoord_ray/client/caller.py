@@ -26,6 +26,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     FrameTooLarge,
     OutcomeUnknown,
+    ProtocolViolation,
     SessionExpired,
 )
 from concoord_ray.net.handshake import Address
@@ -37,6 +38,7 @@ from concoord_ray.roles.wire import LeaseOver, Watch
 from concoord_ray.rsm.command import (
     OWN,
     REFUSED,
+    Call,
     Cancel,
     CloseSession,
     Command,
@@ -562,6 +564,10 @@ class Caller(LeaderClient):
             self._go_on_without_caller(call)
             self.requests.submit(Request(call.entry), time.monotonic(), was_sent=True)
             return
+        if not has_result and call is not None and call.readonly and _needs_the_log(call, ending):
+            call.readonly, call.entry = False, None
+            self.begin(call)
+            return
         if session is not None and session.id == ending.session:
             if not has_result and is_refused_as(ending, SessionExpired):
                 self._lost(is_told=call is not None and not isinstance(call, Cancellation))
@@ -713,6 +719,11 @@ class Caller(LeaderClient):
 def _may_be_granted(ending: Ending) -> bool:
     """Return whether a call without a result may have been executed, for example since the result is too large."""
     return isinstance(ending, Failed) or any(is_refused_as(ending, error) for error in (FrameTooLarge, OutcomeUnknown))
+
+
+def _needs_the_log(read: PendingCall, ending: Ending) -> bool:
+    """Return whether a read was refused because its method is not ``@readonly`` any more, after an upgrade."""
+    return isinstance(read.command, Call) and is_refused_as(ending, ProtocolViolation)
 
 
 def _is_given_up(ending: Ending) -> bool:

@@ -29,6 +29,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.client.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.roles.directory import Directory
+from concoord_ray.rsm.classes import pin
 from concoord_ray.rsm.codec import Reference, encode, encode_arguments, said
 from concoord_ray.rsm.command import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.rsm.context import IN_TASK
@@ -284,6 +285,7 @@ class Proxy(ObjectManager, Reference):
                 if time.monotonic() > until_s:
                     raise
                 time.sleep(_LOOK_AGAIN_S)
+        pin(info.about.module)
         return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
 
     def _concoord_show(self, method: str) -> str:

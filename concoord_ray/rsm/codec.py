@@ -233,6 +233,11 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
                 "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
             )
+        if kind.__name__ == "ActorHandle" and kind.__module__.split(".")[0] == "ray":
+            raise TypeError(
+                "The handle of a Ray actor cannot be replicated, since that would not keep the actor alive. Give the "
+                "actor a name and lifetime='detached', and store the name for ray.get_actor."
+            )
         if kind is ModuleType:
             return _internals.subimport, (obj.__name__,)
         if kind is not LruCache:

@@ -553,6 +553,12 @@ class Executor(Calls):
             return self._uses(command)
         if isinstance(command, DescribeObject):
             return self._objects.describe(command, self._sessions.values())
+        if isinstance(command, Call):
+            text = (
+                f"{command.method} is not @readonly, and was not executed. If the object was upgraded, get a new "
+                f"handle with concoord.get."
+            )
+            return refuse(ProtocolViolation(text))
         return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
 
     def _uses(self, command: ListUses) -> bytes | Answer:

@@ -11,9 +11,9 @@ from typing import Any
 from concoord_ray.rsm.classes import changed_by, sent_version
 from concoord_ray.rsm.codec import ChunkedReader, Unpickler
 from concoord_ray.rsm.command import ObjectInfo
-from concoord_ray.rsm.group_data import Writer, fill
+from concoord_ray.rsm.group_data import Writer, fill, loading
 from concoord_ray.rsm.groups import Deleted, Group, Host, Record
-from concoord_ray.rsm.identity import ClassTable, is_of_library
+from concoord_ray.rsm.identity import ClassTable, is_of_library, package_of
 from concoord_ray.rsm.library import Code, Parts
 from concoord_ray.rsm.objects import ObjectTable
 
@@ -30,9 +30,10 @@ def read(file: ChunkedReader, ensemble: str, host: Host) -> dict[str, Any]:
         ("concoord_ray.rsm.snapshot", "_holder"): lambda: host,
     }
     unpickler = Unpickler(file, makers)
-    state = unpickler.load()
-    while (filling := unpickler.load()) is not None:
-        fill(*filling)
+    with loading(host, 0):
+        state = unpickler.load()
+        while (filling := unpickler.load()) is not None:
+            fill(*filling)
     return {**state, "_objects": _table(state["_objects"], ensemble, host), "quarantine_state": b""}
 
 
@@ -71,4 +72,4 @@ def _add_contents(table: ObjectTable, group: Group, writer: Writer) -> None:
         group.deleted[object_id] = Deleted.of(ObjectInfo(object_id, None, "", {}))
     received = [cls for cls in reached.classes if (version := sent_version(cls)) and type(version.id) is bytes]
     installed = [cls for cls in reached.classes if sent_version(cls) is None and is_of_library(cls.__module__)]
-    table.add_classes(group, received, [f"{cls.__module__}:{cls.__qualname__}" for cls in installed])
+    table.add_classes(group, received, [package_of(cls.__module__) for cls in installed])

@@ -389,6 +389,11 @@ class _Loading(ReadOnlyEffects):
         raise TypeError(f"__setstate__ cannot {what}: it runs outside the log")
 
 
+def loading(effects: Effects, object_id: int) -> entered:
+    """Return the context for loading an object's group. A primitive that is created in it belongs to the object."""
+    return entered(CallContext(_Loading(effects), 0, 0, "", object_id))
+
+
 class Reader:
     """Loads the data of groups with the code that they were written with."""
 
@@ -411,8 +416,9 @@ class Reader:
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
         self._object_id = next(iter(group.members))
         mark(self._object_id, "__setstate__")
-        self._prepare(group)
-        (instances, guards, ties), deleted = self._unpickle(data)
+        with loading(self._effects, self._object_id):
+            self._prepare(group)
+            (instances, guards, ties), deleted = self._unpickle(data)
         return Loaded({**instances, **deleted}, guards, ties)
 
     def _prepare(self, group: Group) -> None:
@@ -424,11 +430,9 @@ class Reader:
         file.object_id = self._object_id
         makers = {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
         unpickler = Unpickler(file, makers, self._resolve)
-        # In a context, so that a primitive that ``__setstate__`` creates knows its group.
-        with entered(CallContext(_Loading(self._effects), 0, 0, "", self._object_id)):
-            value = unpickler.load()
-            while type(following := unpickler.load()) is tuple:
-                fill(*following)
+        value = unpickler.load()
+        while type(following := unpickler.load()) is tuple:
+            fill(*following)
         return value, following
 
     def _supply(self, what: str, *args: Any) -> Any:

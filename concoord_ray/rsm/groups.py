@@ -8,7 +8,7 @@ its ties is a ``Stub``.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
@@ -103,7 +103,7 @@ class Group:
     deleted: dict[int, Deleted] = field(default_factory=dict)
     #: The code of the members and of the values that they were given, in order of arrival.
     codes: tuple[Code, ...] = ()
-    #: "module:Class" of the installed classes of such values.
+    #: The installed packages whose classes it uses.
     installed: tuple[str, ...] = ()
     #: The pickled data while they are not loaded; empty if there are none.
     data: ChunkedBytes | None = None
@@ -117,6 +117,10 @@ class Group:
         """Return whether a tie is one of this group."""
         object_id = owner_of(tie)
         return object_id in self.members or object_id in self.deleted
+
+    def add_installed(self, packages: Iterable[str]) -> None:
+        """Record that the group uses classes of installed packages."""
+        self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
     def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], ties: list[Any]) -> None:
         """Take over loaded data."""

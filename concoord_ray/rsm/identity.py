@@ -51,7 +51,7 @@ class ClassTable:
     ) -> None:
         """``by_id`` has the executor's classes; ``names`` those of the group, first the ones of the object's own code.
 
-        ``installed`` are the names of classes that the group has imported. With ``replaces``, as in an upgrade, the
+        ``installed`` are the packages whose classes the group has imported. With ``replaces``, as in an upgrade, the
         first class of a name is used whatever its fields are.
         """
         self._by_id = by_id
@@ -60,7 +60,7 @@ class ClassTable:
         self._replaces = replaces
         #: The classes that were used instead of installed ones.
         self.replacements: list[type] = []
-        #: The classes that were sent by value, as they were resolved, by id; and the names of imported ones.
+        #: The classes that were sent by value, as they were resolved, by id; and the packages of imported ones.
         self.received: dict[Any, Any] = {}
         self.imported: dict[str, None] = {}
         self._empty: set[type] = set()
@@ -109,7 +109,7 @@ class ClassTable:
                 return names[place]
         found = codec.imported(module, name)
         if is_of_library(module) and issubclass(type(found), type):
-            self.imported[place] = None
+            self.imported[package_of(module)] = None
         return found
 
     def _named(self, place: str, sent: Version) -> list[Any]:
@@ -117,7 +117,7 @@ class ClassTable:
         if sent.fields is None:
             return [names[place] for names in self._names[:1] if place in names]
         named = [names[place] for names in self._names if place in names]
-        return [codec.imported(*place.split(":"))] if not named and place in self._installed else named
+        return [codec.imported(*place.split(":"))] if not named and package_of(place) in self._installed else named
 
     def _known(self, version: Version) -> Any:
         """Return the class to use for a version, None if it has to be defined."""
@@ -196,9 +196,14 @@ class _Converting(pickle._Unpickler):
     dispatch: ClassVar[dict[int, Any]] = {**pickle._Unpickler.dispatch, pickle.BUILD[0]: _build}
 
 
+def package_of(name: str) -> str:
+    """Return the top-level package of a module, or of "module:Class"."""
+    return name.partition(":")[0].partition(".")[0]
+
+
 def is_of_library(module: str) -> bool:
     """Return whether a module is neither Python's nor ours."""
-    package = module.partition(".")[0]
+    package = package_of(module)
     return package not in (PACKAGE, "cloudpickle") and package not in sys.stdlib_module_names
 
 

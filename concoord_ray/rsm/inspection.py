@@ -132,6 +132,11 @@ class ObjectReport:
     #: Reason why it cannot be in a snapshot, as far as can be seen here; else empty.
     fault: str = ""
 
+    @property
+    def version(self) -> int:
+        """1 at first, and one more with each upgrade."""
+        return self.info.version
+
 
 #: Reports are sent as MessagePack: pickling them takes ten times as long.
 decode_uses = msgspec.msgpack.Decoder(Uses).decode

@@ -31,7 +31,7 @@ from concoord_ray.rsm.classes import (
 from concoord_ray.rsm.codec import ChunkedBytes
 from concoord_ray.rsm.command import About
 from concoord_ray.rsm.digest import PLAIN, address, digest
-from concoord_ray.rsm.identity import ClassTable
+from concoord_ray.rsm.identity import ClassTable, is_of_library, package_of
 from concoord_ray.rsm.methods import functions
 from concoord_ray.rsm.pickling import StatePickler
 
@@ -52,7 +52,7 @@ class OtherPython(LookupError):
     def __init__(self, what: str, python: tuple[int, ...], place: str = "") -> None:
         super().__init__(
             f"the code of {what} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: give the "
-            f"class again, with concoord.upgrade"
+            f"object its class again, with concoord.upgrade, in a process that has imported that code"
         )
         self.place = place
 
@@ -73,6 +73,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     changed: tuple[str, ...] = ()
     #: Pickles of these, and of the parts that data refer to. They are loaded only with other code.
     copies: dict[str, bytes] = {}
+    #: The installed packages whose classes it uses.
+    installed: tuple[str, ...] = ()
 
 
 class Code:
@@ -99,7 +101,8 @@ class Code:
         parts = Parts(collector.classes)
         initial = {name: parts.digest(name) for name in parts.variables}
         place = f"{received.__module__}:{received.__qualname__}"
-        code = cls(StoredCode(code_id, place, python=PYTHON if collector.classes else None, initial=initial))
+        python = PYTHON if collector.classes else None
+        code = cls(StoredCode(code_id, place, python=python, initial=initial, installed=tuple(collector.installed)))
         code.set(received, collector.classes)
         return code
 
@@ -119,6 +122,10 @@ class Code:
             self.interface = methods, about
         return self.interface
 
+    def uses(self, place: str) -> bool:
+        """Return whether it has its own class of a name, or may import one."""
+        return place in self.names or package_of(place) in self.stored.installed
+
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, and the classes that were defined in functions, as far as their names tell them apart."""
         local = [(LOCAL + name_of(each), each) for each in self.classes.values() if not version_of(each).place]
@@ -134,11 +141,18 @@ class Code:
 
 
 class ClassCollector(StatePickler):
-    """Finds the classes in a value that were sent by value."""
+    """Finds the classes in a value that were sent by value, and the packages of the others."""
 
     def __init__(self) -> None:
         super().__init__(ChunkedBytes())
         self.classes: list[Any] = []
+        self.installed: dict[str, None] = {}
+
+    def _reduce_code(self, obj: Any) -> Any:
+        reduced = super()._reduce_code(obj)
+        if reduced is NotImplemented and issubclass(type(obj), type) and is_of_library(obj.__module__):
+            self.installed[package_of(obj.__module__)] = None
+        return reduced
 
     def _identity(self, obj: Any, drawn: str) -> Any:
         version = sent_version(obj)

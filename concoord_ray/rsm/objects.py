@@ -437,6 +437,7 @@ class ObjectTable:
         """Let a group use a code. Returns the library's own ``Code`` of that id."""
         if all(each.id != code.id for each in group.codes):
             group.codes += (self.library.retain(code),)
+            group.add_installed(code.stored.installed)
         return self.library.codes[code.id]
 
     def add_classes(self, group: Group, received: Iterable[type], installed: Iterable[str]) -> None:
@@ -444,7 +445,7 @@ class ObjectTable:
         for cls in received:
             if all(version_of(cls).id not in code.classes for code in group.codes):
                 self.add_code(group, self.library.code_of(cls))
-        group.installed += tuple(place for place in installed if place not in group.installed)
+        group.add_installed(installed)
 
     def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
         """Return the members that no handle and no other member keeps, after one has lost its last handle or is gone.
@@ -493,7 +494,7 @@ class ObjectTable:
         if len(group.members) + len(group.deleted) < len(joining.members) + len(joining.deleted):
             group, joining = joining, group
         self._set_codes(group, (*group.codes, *joining.codes))
-        self.add_classes(group, (), joining.installed)
+        group.add_installed(joining.installed)
         self._dissolve(joining)
         for record in joining.members.values():
             record.group = group

@@ -22,7 +22,7 @@ from concoord_ray.rsm.context import CallContext
 from concoord_ray.rsm.digest import address, digest
 from concoord_ray.rsm.group_data import Loaded, Reader, Reference, Writer
 from concoord_ray.rsm.groups import Group, Record, Ties
-from concoord_ray.rsm.identity import ClassTable, has_fixed_places
+from concoord_ray.rsm.identity import ClassTable, has_fixed_places, package_of
 from concoord_ray.rsm.library import LOCAL, Code, Library, OtherPython
 from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.pickling import StatePickler, check
@@ -76,9 +76,9 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
     stored = {place: cls for code in group.codes for place, cls in code.names.items() if place in names}
     changes = {place: names[place] for place, cls in stored.items() if cls is not names[place]}
     changes = {place: cls for place, cls in changes.items() if fields_of(cls) == fields_of(stored[place])}
-    changes.update((place, names[place]) for place in group.installed if place in names)
+    changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
     for record in group.members.values() if changes else ():
-        changes = {place: cls for place, cls in changes.items() if place not in record.code.names}
+        changes = {place: cls for place, cls in changes.items() if not record.code.uses(place)}
     if changes:
         rebuild = Rebuild(group, library, effects, ties, changes)
         rebuild.swap(rebuild.load_again())
@@ -155,7 +155,7 @@ class Rebuild(Reader):
             library.release(code)
         for object_id, record in group.members.items():
             record.code = library.codes[self._code_of[object_id].id]
-        group.installed = tuple(place for place in group.installed if place not in self._names)
+        group.add_installed(package for code in group.codes for package in code.stored.installed)
         if group.data is None:
             new = {address(old): tie for old, tie in zip(self._old_ties, loaded.ties, strict=True)}
             if group.frozen is not None:

@@ -259,7 +259,7 @@ def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | 
 
 
 class FileHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it; no other can read it."""
+    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it."""
 
     ensemble: str
     slot: int
@@ -471,8 +471,9 @@ class SnapshotFiles:
             )
         if header.python != sys.version_info.minor:
             raise StorageError(
-                f"{path} was written by Python 3.{header.python}; what it holds can be read by that version alone, and "
-                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had."
+                f"{path} was written by Python 3.{header.python}; the log may hold code for that version alone, and "
+                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had. To change it, "
+                f"take a backup there, and recover from the backup here."
             )
 
 

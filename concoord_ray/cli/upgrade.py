@@ -1,0 +1,53 @@
+"""``concoord upgrade``: give an object a new version of its class."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from concoord_ray import ensemble, objects, shipped
+from concoord_ray.cli.operate import connect
+from concoord_ray.cli.user_classes import load_class, load_function
+from concoord_ray.decorator import upgrade
+from concoord_ray.errors import ConcoordError
+from concoord_ray.rsm.codec import said
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = subparsers.add_parser(
+        "upgrade",
+        parents=[anywhere],
+        help="give an object a new version of its class",
+        description="Give an object a new version of its class, while calls go on. Its state, holders and waiters "
+        "stay. Safe to repeat.",
+    )
+    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
+    parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
+    parser.add_argument("--migrate", metavar="module.function", help="adapts the object's attributes, once")
+    parser.add_argument(
+        "--classes", nargs="+", default=[], metavar="module.Class", help="new versions of classes that it only stores"
+    )
+    parser.add_argument("--force", action="store_true", help="even if the object has, or has had, this version")
+    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.set_defaults(run=_upgrade)
+
+
+def _upgrade(options: argparse.Namespace) -> int:
+    cls = load_class(options.objectname)
+    if getattr(objects, cls.__name__, None) is cls:
+        cls = getattr(shipped, cls.__name__)
+    migrate = load_function(options.migrate) if options.migrate else None
+    classes = [load_class(name) for name in options.classes]
+    connect(options.address)
+    handle = ensemble.get(options.object, ensemble=options.name)
+    before = handle.concoord_info()
+    try:
+        after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()
+    except ConcoordError:
+        raise
+    except Exception as error:  # Whatever the user's code has raised.
+        raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {said(error)}") from error
+    verb = "stays at" if after == before else "has"
+    print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
+    return 0
