@@ -34,10 +34,10 @@ from concoord_ray.errors import (
     ObjectExists,
     OutcomeUnknown,
     Overloaded,
-    Quarantined,
-    ResultTooLarge,
     ProtocolViolation,
+    Quarantined,
     QuorumLost,
+    ResultTooLarge,
     SessionExpired,
     ShutDown,
     StorageCorrupt,
@@ -48,13 +48,12 @@ from concoord_ray.errors import (
 
 if TYPE_CHECKING:
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated
+    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated, upgrade
     from concoord_ray.determinism import NondeterminismWarning
     from concoord_ray.ensemble import (
         Ensemble,
         backup,
         delete,
-        resume,
         get,
         init,
         inspect,
@@ -62,6 +61,7 @@ if TYPE_CHECKING:
         list_objects,
         ps,
         recover,
+        resume,
         shutdown,
         status,
     )
@@ -142,16 +142,16 @@ __all__ = [
     "ObjectExists",
     "OutcomeUnknown",
     "Overloaded",
-    "Quarantined",
-    "ResultTooLarge",
     "Pinger",
     "PriorityQueue",
     "ProtocolViolation",
+    "Quarantined",
     "Queue",
     "QuorumLost",
     "RLock",
     "RWLock",
     "ReplicatedClass",
+    "ResultTooLarge",
     "Semaphore",
     "SessionExpired",
     "Set",
@@ -166,7 +166,6 @@ __all__ = [
     "backup",
     "blocking",
     "delete",
-    "resume",
     "get",
     "gives_back",
     "init",
@@ -179,9 +178,11 @@ __all__ = [
     "readonly",
     "recover",
     "replicated",
+    "resume",
     "shutdown",
     "status",
     "takes",
+    "upgrade",
     "when",
 ]
 
@@ -191,7 +192,7 @@ __all__ = [
 _HOMES = {
     name: module
     for module, *names in (
-        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated"),
+        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated", "upgrade"),
         ("determinism", "NondeterminismWarning"),
         (
             "ensemble",

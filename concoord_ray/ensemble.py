@@ -41,14 +41,14 @@ from concoord_ray.handle import Handle
 from concoord_ray.net.handshake import Address
 from concoord_ray.rsm.command import (
     Delete,
-    DiscardCalls,
-    Resume,
     DescribeObject,
+    DiscardCalls,
     EndSession,
     ListObjects,
     ListUses,
     Lookup,
     ObjectInfo,
+    Resume,
 )
 from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.inspection import (
@@ -421,7 +421,7 @@ def recover(
     last = _last_state(old, name, source, until_s)
     head = snapshot_header(last.data)
     state = Executor(head.ensemble)
-    state.restore(last.data)  # Proves, before anything is stopped, that the state can be restored.
+    state.restore(last.data, load=False)  # Proves, before anything is stopped, that the snapshot can be read.
     config = old.config if old is not None and not settings else config_of(**settings)
     last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     known = (state.generation, 0 if old is None else old.generation, last_generation)

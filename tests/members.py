@@ -23,6 +23,7 @@ from concoord_ray.roles.directory import Boot, Directory, HostInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.rsm.command import ObjectInfo
+from concoord_ray.rsm.executor import Executor
 from tests.rsm.log import creation
 
 T = TypeVar("T")
@@ -95,6 +96,12 @@ class Members:
     def applied_slots(self) -> list[int]:
         """Return each replica's applied slot."""
         return [each.applied_slot for each in self.directory().members if each.member.role is Role.REPLICA]
+
+    def state(self, index: int = 0, *, load: bool = False) -> Executor:
+        """Return a copy of a replica's state."""
+        executor = Executor(self.ensemble)
+        executor.restore(self._run(self.roles[Role.REPLICA, index].snapshot(max(self.applied_slots()))), load=load)
+        return executor
 
     def another_client(self) -> Client:
         """Return a new client, as of another process."""

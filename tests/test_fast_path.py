@@ -85,8 +85,7 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     counter = here.create(Counter).object_id
     for _ in range(50):
         here.client.call(calling(counter, "increment"))
-    executor = here.roles[Role.REPLICA, 0]._apply_thread._executor
-    (session,) = executor._sessions.values()
+    (session,) = here.state()._sessions.values()
     assert len(session.answers) < 5
 
 
@@ -97,7 +96,7 @@ def test_the_next_call_acknowledges_a_grant(here: Members, monkeypatch: pytest.M
     with loop_held(here):
         for _ in range(20):
             here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
-        (session,) = here.roles[Role.REPLICA, 0]._apply_thread._executor._sessions.values()
+        (session,) = here.state()._sessions.values()
         assert len(session.answers) < 5
 
 

@@ -25,9 +25,9 @@ from concoord_ray.cluster.restart import (
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Joined, Member, Role, View
-from concoord_ray.storage.files import HAS_BEGUN
 from concoord_ray.roles.directory import MemberReport
 from concoord_ray.storage.durable import FILE_NAME
+from concoord_ray.storage.files import HAS_BEGUN
 from tests.storage.pieces import flip, opened
 from tests.storage.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped
 

@@ -48,10 +48,10 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.storage.files import HAS_BEGUN
 from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.storage.durable import Manifest, Votes, read_votes, set_aside
 from concoord_ray.storage.files import (
+    HAS_BEGUN,
     directory_of,
     is_locked,
     is_seed,

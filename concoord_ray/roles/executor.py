@@ -26,7 +26,7 @@ from typing import Any, Union
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.rsm.codec import said
+from concoord_ray.rsm.codec import ChunkedBytes, said
 from concoord_ray.rsm.command import OUTSIDE_LOG, Reading, Reply, Verdict, decode_batch, encode_message
 from concoord_ray.rsm.executor import Applied, Executor
 from concoord_ray.rsm.marker import MARKER, SIZE_BYTES, mark
@@ -88,8 +88,7 @@ class Piece(_Message, tag=5):
 class Restore(_Message, tag=6):
     """Restore the pieces sent so far, but for the objects in ``skip``. The response is ``Executed``."""
 
-    #: Why each of them cannot be loaded.
-    skip: dict[int, str]
+    skip: list[int]
 
 
 class Save(_Message, tag=7):
@@ -161,7 +160,7 @@ class RequestHandler:
         return Executed(applied, replies)
 
     def _restore(self, request: Restore) -> Executed:
-        data, self._pieces = b"".join(self._pieces), []
+        data, self._pieces = ChunkedBytes(self._pieces), []
         self.executor.restore(data, request.skip)
         # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
         # cycle among these objects is never collected.

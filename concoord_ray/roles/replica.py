@@ -9,7 +9,6 @@ the replies over the connections that the service remembers.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import time
@@ -27,13 +26,13 @@ from concoord_ray.net.links import Links
 from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, begin_again_if_free
+from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reading, Verdict, Reply, Request, ServiceMessage
-from concoord_ray.rsm.executor import Applied, Executor
+from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reading, Reply, Request, ServiceMessage, Verdict
+from concoord_ray.rsm.executor import Applied
 from concoord_ray.rsm.service import Service, ToClient
 from concoord_ray.rsm.snapshot import SnapshotFailed, header
 from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage

@@ -169,9 +169,9 @@ class Supervisor:
         self._standby_slot = 0
         #: The executor's next slot. It is below ``_reported_slot`` during a replay.
         self._next_slot = self._reported_slot = 0
-        #: The snapshot that is being restored, and the objects that have stopped earlier attempts, with the cause.
+        #: The snapshot that is being restored, and the objects that have stopped earlier attempts.
         self._restoring: ChunkedBytes | None = None
-        self._skip: dict[int, str] = {}
+        self._skip: list[int] = []
         self._deaths = 0
         self._keeps_garbage = False
         self._spawn()
@@ -203,7 +203,7 @@ class Supervisor:
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
         self._log, self._verdicts, self.fault = [], [], None
-        self._restoring, self._skip = snapshot, {}
+        self._restoring, self._skip = snapshot, []
         if is_used:
             self.close()
             self._spawn()
@@ -353,7 +353,7 @@ class Supervisor:
         if self._restoring is not None:
             if fault.objects[0] in self._skip:
                 raise SnapshotUnusable(f"The snapshot cannot be restored: {fault}")
-            self._skip[fault.objects[0]] = f"unpickling {fault.cause}"
+            self._skip += fault.objects
         else:
             self.fault = fault
         self._roll_back()
@@ -393,7 +393,7 @@ class Supervisor:
             self._pending.kill()
 
 
-def _restoration(snapshot: ChunkedBytes, skip: dict[int, str]) -> Iterator[Request]:
+def _restoration(snapshot: ChunkedBytes, skip: list[int]) -> Iterator[Request]:
     for begin in range(0, len(snapshot), PIECE_BYTES):
         yield Piece(snapshot.cut(begin, PIECE_BYTES))
     yield Restore(skip)

@@ -4,7 +4,7 @@ Every replica sends digests of its replies and state to the leader, which compar
 all replicas contradicts restores a snapshot of the majority; a contradicted leader steps down first. Without a majority
 the objects that differ are quarantined, and all take over the state of the leader, whose replies the callers have seen.
 
-A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by class
+A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by object
 and method; of each object; and of the rest (sessions, fencing tokens, time). Replicas that executed the same log have
 equal reports. Where they differ, ``compare`` says which replicas are wrong, which methods' replies differ, and
 which objects' states do.
@@ -331,11 +331,12 @@ class _Walk:
 
 
 class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
-    """A digest of all replies of one method, in order. Both names are empty for the methods beyond the limit."""
+    """A digest of all replies of one object's method, in order. The names are empty for those beyond the limit."""
 
     class_name: str
     method: str
     digest: int
+    object_id: int = 0
 
 
 class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
@@ -363,22 +364,23 @@ class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_fie
 class ReplyDigests:
     """Running digests of the replies of up to ``limit`` methods; all other methods share one."""
 
-    def __init__(self, limit: int = 256) -> None:
+    def __init__(self, limit: int = 4096) -> None:
         self._limit = limit
-        self._running: dict[tuple[str, str], int] = {}
+        #: By class, method and object. Keys from snapshots of format 6 have no object.
+        self._running: dict[tuple[Any, ...], int] = {}
 
-    def add(self, class_name: str, method: str, reply: bytes) -> None:
+    def add(self, class_name: str, method: str, reply: bytes, object_id: int = 0) -> None:
         """Add a reply: what ``reply_digest`` returned."""
         running = self._running
-        kind = class_name, method
+        kind = class_name, method, object_id
         if len(running) >= self._limit and kind not in running:
-            kind = "", ""
+            kind = "", "", 0
         running[kind] = zlib.crc32(reply, running.get(kind, 0))
 
     def take(self) -> tuple[ReplyDigest, ...]:
         """Return the digests in the order of names, and start anew."""
         running, self._running = self._running, {}
-        return tuple(ReplyDigest(*kind, running[kind]) for kind in sorted(running))
+        return tuple(ReplyDigest(kind[0], kind[1], running[kind], *kind[2:]) for kind in sorted(running))
 
 
 def reply_digest(outcome: Outcome, payload: bytes, result: Any, *, seed: int) -> bytes:
@@ -441,7 +443,7 @@ def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str
     told = f"{'; '.join(parts)}. "
     if objects and not methods:
         classes = {name for _, name in objects}
-        called = _listed(_method(each) for each in largest.replies if each.class_name in classes)
+        called = _listed(sorted({_method(each) for each in largest.replies if each.class_name in classes}))
         called = called or "a method of that class"
         told += f"All replies agree, so one of the methods called {since} is to blame: {called}. "
     return told + (

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from concoord_ray.rsm.command import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict
@@ -35,17 +37,28 @@ class Position(NamedTuple):
 class Marker:
     """Writes positions to ``memory``. The executor keeps ``slot`` and ``entry`` up to date."""
 
-    __slots__ = ("_step", "entry", "memory", "slot")
+    __slots__ = ("_blamed", "_step", "entry", "memory", "slot")
 
     def __init__(self) -> None:
         self.memory: Any = bytearray(SIZE_BYTES)
         self.slot, self.entry = OUTSIDE_LOG, BEFORE_ENTRIES
-        self._step = 0
+        self._step = self._blamed = 0
 
     def mark(self, object_id: int, method: str) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
         self._step += 1
-        _LAYOUT.pack_into(self.memory, 0, self._step, self.slot, self.entry, object_id, method.encode(), False)
+        _LAYOUT.pack_into(
+            self.memory, 0, self._step, self.slot, self.entry, self._blamed or object_id, method.encode(), False
+        )
+
+    @contextmanager
+    def blaming(self, object_id: int) -> Iterator[None]:
+        """Blame one object for all user code that runs in a block."""
+        before, self._blamed = self._blamed, self._blamed or object_id
+        try:
+            yield
+        finally:
+            self._blamed = before
 
     def collecting(self, *, is_running: bool) -> None:
         """Record that the garbage collector starts or ends."""

@@ -26,7 +26,6 @@ from math import floor
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.errors import Diverged
 from concoord_ray.paxos.messages import (
     Heartbeat,
     Member,
@@ -52,11 +51,11 @@ from concoord_ray.rsm.command import (
     Quarantine,
     Read,
     Reading,
-    Verdict,
     Refusal,
     Reply,
     Request,
     ServiceMessage,
+    Verdict,
     encode_message,
 )
 from concoord_ray.rsm.digest import DigestReport, Reinstall
@@ -383,7 +382,12 @@ class Service:
         return self.readings.flushes_at_once() if self.readings.unanswered else False
 
     def _has_window(self) -> bool:
-        """Return whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth."""
+        """Return whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth.
+
+        A new leader first executes what it has adopted. If that fails, no new call counts as perhaps answered.
+        """
+        if self.applied_slot < self.replica.leader.adopted_below:
+            return False
         return self._may_stamp() and self._backlog.has_window(self.replica.learner.next_slot)
 
     def _reads_need_time(self) -> bool:
@@ -570,7 +574,9 @@ class Service:
         refusal = Refusal(type(error).__name__, str(error))
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 
-    def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()) -> None:
+    def _propose(
+        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()
+    ) -> None:
         self._stamped_ns = self._now_ns(now_s)
         batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, self.applied_slot, verdicts)
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)

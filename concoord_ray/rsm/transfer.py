@@ -20,10 +20,10 @@ from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.digest import Comparison, DigestReport, Reinstall
 from concoord_ray.rsm.command import OUTSIDE_LOG, Verdict
-from concoord_ray.rsm.verdicts import Verdicts
+from concoord_ray.rsm.digest import Comparison, DigestReport, Reinstall
 from concoord_ray.rsm.snapshot import header as snapshot_header
+from concoord_ray.rsm.verdicts import Verdicts
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Decide when a leader proposes a verdict, and what it says about calls that may have been answered (Rules R21, R22)."""
+"""Decide when a leader proposes a verdict, and what it says of calls that may have been answered (Rules R21, R22)."""
 
 from __future__ import annotations
 

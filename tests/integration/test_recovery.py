@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import logging
 import re
-import time
 from pathlib import Path
 
 import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cli.operate import status_as_text
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, await_full_strength, kill

@@ -13,15 +13,13 @@ from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.errors import OutcomeUnknown, StorageFailed
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Decided, Member, Role
+from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles import node as nodes
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, Report
 from concoord_ray.roles.node import FailStop, Node
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
-from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import NOOP, Cancel, Leading
-from concoord_ray.rsm.executor import Executor
+from concoord_ray.rsm.command import Cancel, Leading
 from tests.roles.conftest import LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")

@@ -170,8 +170,6 @@ def test_undecodable_commands_are_refused_and_the_log_goes_on() -> None:
     for nonsense in (b"", b"\xc1", encode_message([99]), encode_message("x"), broken):
         client.seq += 1
         entry = Entry(client.session, client.seq, (), nonsense)
-        assert log.executors[0].kinds_of([entry]) == set()
-        assert log.executors[0].calls_in([entry]) == []
         (reply,) = log.decide(entry)
         assert refused(reply) == "ProtocolViolation"
         assert log.decide(entry) == [reply]

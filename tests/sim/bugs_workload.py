@@ -6,9 +6,7 @@ from collections.abc import Callable
 
 from concoord_ray.rsm.command import Resume
 from concoord_ray.rsm.methods import readonly
-from tests.sim.executors import SimulatedExecutor
 from tests.sim.history import Raised
-from tests.sim.process import Process
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts
 
 
@@ -24,8 +22,9 @@ class Buggy:
 
     @readonly
     def entries(self, bug: str = "", chance: float = 1.0) -> str:
-        if bug and SimulatedExecutor.running is not None and Process.current.rng.random() < chance:
-            SimulatedExecutor.running.stop_here(hangs=bug == "hang")
+        from tests.sim.executors import strike  # As a global it would be in snapshots, with the whole simulator.
+
+        strike(bug, chance)
         return " ".join(self._entries)
 
 

@@ -101,3 +101,9 @@ class SimulatedExecutor:
         for response in responses:
             if self.is_open:
                 self._receiver(self, response)
+
+
+def strike(bug: str, chance: float) -> None:
+    """Let the running executor "crash" or "hang", with this chance."""
+    if bug and SimulatedExecutor.running is not None and Process.current.rng.random() < chance:
+        SimulatedExecutor.running.stop_here(hangs=bug == "hang")

@@ -527,7 +527,7 @@ class Watch:
         for reply in replies:
             self.once.replied(by, reply)
             digest = zlib.crc32(reply.payload, zlib.crc32(repr((reply.session, reply.seq)).encode(), digest))
-        self.execution.check(by, slot, value, zlib.crc32(repr(state).encode(), 0 if self.is_flaky else digest))
+        self.execution.check(by, slot, value, 0 if self.is_flaky else zlib.crc32(repr(state).encode(), digest))
 
 
 def _ballot_of(vote: Promised | Accepted) -> Ballot:
@@ -593,6 +593,8 @@ class NoLostWakeups:
     def check(self, by: Member, executor: Executor) -> None:
         objects = executor._objects
         for record in objects._objects.values():
+            if record.group.frozen is not None:
+                continue
             with objects._reading(record):
                 for waiter in (each for queue in record.guards._queues.values() for each in queue):
                     call = waiter.note.call

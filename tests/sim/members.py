@@ -21,26 +21,24 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Vie
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Boot, HostInfo
+from concoord_ray.roles.executor import _fault_of as real_fault_of
 from concoord_ray.roles.node import Node, PeerSender
+from concoord_ray.roles.process import ExecutorProcess
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import Command, Entry, encode_message
+from concoord_ray.rsm.command import Command, Entry, Verdict, encode_message
 from concoord_ray.rsm.digest import Comparison
 from concoord_ray.rsm.executor import Executor
+from concoord_ray.rsm.quarantine import CannotExecute
 from concoord_ray.rsm.sessions import Answer, Session
 from concoord_ray.rsm.snapshot import SnapshotFailed
 from concoord_ray.rsm.snapshot import header as snapshot_header
-from concoord_ray.rsm.transfer import StateKeeping
 from concoord_ray.rsm.wait_queue import Primitive
 from concoord_ray.storage.durable import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.storage.files import SnapshotFiles, newest_first, read_file, slot_of
-from concoord_ray.roles.executor import _fault_of as real_fault_of
-from concoord_ray.rsm.quarantine import CannotExecute
-from concoord_ray.rsm.command import Verdict
-from concoord_ray.roles.process import ExecutorProcess
-from tests.sim.executors import SimulatedExecutor
 from tests.sim.disk import Saved
+from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process
 from tests.sim.storage_faults import read_image, write_image

@@ -33,7 +33,6 @@ from concoord_ray.net import connection, links
 from concoord_ray.paxos.messages import Member
 from concoord_ray.roles import replica, supervisor
 from concoord_ray.rsm import transfer
-from concoord_ray.rsm.codec import ChunkedBytes
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch
