@@ -23,7 +23,7 @@ from concoord_ray.rsm.marker import SIZE_BYTES, Position, position_in
 
 #: The process finds this package, and the libraries of user code, where the replica finds them.
 _PROGRAM = (
-    "import sys; sys.path[:] = sys.argv[3:]; "
+    "import os, sys; os.setpgid(0, 0); sys.path[:] = sys.argv[3:]; "
     "from concoord_ray.roles.executor import main; main(int(sys.argv[1]), int(sys.argv[2]))"
 )
 #: The thread pools of numerical libraries do not survive a fork.
@@ -63,7 +63,6 @@ class ExecutorProcess:
             bufsize=0,
             pass_fds=descriptors,
             env={**os.environ, **_ONE_THREAD},
-            start_new_session=True,
         )
         self._other_end.close()
         self.pid = self._spawned.pid

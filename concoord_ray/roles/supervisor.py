@@ -119,7 +119,7 @@ class _Snapshots:
             self.watchdog.forgive()
             self.end(Snapshot(response.slot, self._data))
         elif type(response) is Failed:
-            self.end(SnapshotFailed(response.fault.cause, *response.fault.objects[:1]))
+            self.end(SnapshotFailed(response.fault.cause, min(response.fault.objects, default=None)))
         elif (fault := self.watchdog.blame(process)) is not None:
             text = f"No snapshot because {fault.method} of object {fault.objects[0]} {fault.cause}."
             self.end(SnapshotFailed(text, fault.objects[0]), fault)

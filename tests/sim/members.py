@@ -255,12 +255,12 @@ class WatchedExecutor(Executor):
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self._applied.replies[before:], state)
 
-    def snapshot(self, *arguments: Any) -> ChunkedBytes:
+    def snapshot(self, *arguments: Any, **more: Any) -> ChunkedBytes:
         from_s, until_s = Process.current.unsaved_s
         if self.is_watched and from_s <= self._scheduler.now_s < until_s:
             self._watch.counts["failed snapshots"] += 1
             raise SnapshotFailed("an object holds what cannot be pickled")
-        return super().snapshot(*arguments)
+        return super().snapshot(*arguments, **more)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> Answer | None:
         if self.is_watched:
