@@ -261,7 +261,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     log = log_with(max_frame_bytes=64 << 10)
     client = log.open()
     register = client.create(Register)
-    assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "FrameTooLarge"
+    assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
     assert all(executor._kept_bytes < 1000 for executor in log.executors)
 
 
