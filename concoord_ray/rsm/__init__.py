@@ -40,8 +40,8 @@ Reads and time:
 
 Snapshots:
 
-- R14. A snapshot is one pickle of the whole state, so that what is shared stays shared, such as the lock of two
-  conditions.
+- R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock of
+  two conditions, and each group can be loaded, or fail, alone. Sessions, timers and code are stored apart from these.
 - R15. Followers take the regular snapshots, because pickling holds the interpreter lock. The leader takes them too only
   while fewer than two other replicas are present.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that a majority

@@ -29,7 +29,7 @@ from functools import cached_property
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 import msgspec
@@ -55,6 +55,7 @@ from concoord_ray.rsm.command import PLAIN_TYPES, encode_plain
 from concoord_ray.rsm.context import is_out_of_memory
 from concoord_ray.rsm.digest import address
 from concoord_ray.rsm.enums import fill_enum, make_enum, reduce_member, with_members
+from concoord_ray.rsm.fields import Converting, as_instance_of, known_fields
 from concoord_ray.rsm.methods import without_additions
 from concoord_ray.rsm.schema import MOVED, home_of, reduce_tagged, tagged
 
@@ -223,7 +224,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             name = self._sentinel_name(obj)
             return NotImplemented if name is None else (_sentinel, (name,))
         if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
-            return reduce_member(obj, self._enums.setdefault(kind, tuple(kind.__members__)))
+            names = self._enums.get(kind) or self._enums.setdefault(kind, tuple(kind.__members__))
+            return reduce_member(obj, names)
         if kind is ModuleType and goes_by_value(obj):
             return ModuleType, (obj.__name__,), used_part(obj)
         if kind is cached_property or (kind is LruCache and goes_by_value(obj)):
@@ -494,26 +496,45 @@ def came_by_value(cls: type) -> bool:
 
 
 class _OwnTypes:
-    """The classes of a process that reads results: its own, wherever it has them.
+    """The classes of a process that reads a result: its own, wherever it has them.
 
-    A received class is replaced by the one that its module has under that name, in whatever version. A Ray worker has
-    classes of its driver's script that are in no module: these are found by version among the subclasses of their base.
+    A received class is replaced by the one that its module has under that name, in whatever version, for every value
+    that fits into its fields. A Ray worker has classes of its driver's script that are in no module: these are found by
+    version among the subclasses of their base.
     """
 
     def __init__(self) -> None:
         #: Classes that were created here and do not have their attributes yet.
-        self._empty: WeakKeyDictionary[type, Version] = WeakKeyDictionary()
-        self.makers: Makers = {
-            KNOWN: lambda version: _named_class(*version.place.partition(":")[::2]),
+        self._empty: dict[type, Version] = {}
+        #: This process's classes that have other fields than the received ones, by name.
+        self.edited: dict[str, type] = {}
+
+    def makers(self) -> Makers:
+        return {
+            KNOWN: lambda version: self._if_alike(version, _named_class(*version.place.partition(":")[::2])),
             (_internals.__name__, "_make_skeleton_class"): self._make_class,
             (_internals.__name__, "_make_skeleton_enum"): self._make_enum,
             (_internals.__name__, "_make_typevar"): self._make_typevar,
             (_internals.__name__, "_class_setstate"): self._fill,
         }
 
+    def converted(self, value: Any) -> Any:
+        version = sent_version(type(value))
+        own = None if version is None else self.edited.get(version.place)
+        converted = None if own is None else as_instance_of(own, value)
+        return value if converted is None else converted
+
+    def _if_alike(self, version: Version, own: Any) -> Any:
+        if own is None or version.fields in (None, known_fields(own)) or issubclass(own, BaseException):
+            return own
+        if version.place:
+            self.edited[version.place] = own
+        return None
+
     def _make_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         version, module = version_from(sent), namespace.get("__module__")
-        own = _own_class(version, module, namespace.get("__qualname__", name), bases)
+        own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
+        own = _built.get(version.id) if own is None else own
         make: Any = _internals._make_skeleton_class
         return self._made(version, make(meta, name, bases, namespace, None, extra)) if own is None else own
 
@@ -540,6 +561,7 @@ class _OwnTypes:
             members, slots = state
             _internals._class_setstate(cls, (fill_enum(cls, members), slots))
             set_version(cls, version)
+            _built[version.id] = cls
         return cls
 
 
@@ -569,7 +591,8 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any) -> A
     return next((each for each in same_name if version.place and name_of(each) == version.place), None)
 
 
-_OWN = _OwnTypes()
+#: The classes that were created for results, by version.
+_built: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 
 def _is_plain(value: Any) -> bool:
@@ -616,7 +639,9 @@ def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | Non
 
 def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     """Decode a result in the process of the caller. ``resolve`` makes a handle from what stands for an object."""
-    return Unpickler(io.BytesIO(data), _OWN.makers, resolve).load()
+    own = _OwnTypes()
+    result = Unpickler(io.BytesIO(data), own.makers, resolve).load()
+    return Converting(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load() if own.edited else result
 
 
 def said(error: BaseException) -> str:

@@ -74,36 +74,38 @@ def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in state.items() if name != _ATTRIBUTES}
 
 
-def reduce_member(member: enum.Enum, names: tuple[str, ...]) -> tuple[Any, ...]:
+def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     """Return how to pickle a member of an enum that has members of these names."""
-    if member._name_ in vars(type(member)).get(_UNKNOWN, ()):
-        names = (*names, member._name_)
-    return member_of, (type(member), member._name_, member._value_, _data_of(member), names)
+    cls, value = type(member), member._value_
+    if "_sent_" in vars(member):
+        return member_of, (cls, *member._sent_)
+    parts = {member._name_: value} if member._name_ in names else {}
+    if enum.Flag in cls.__mro__:
+        flags = (each for each in cls.__members__.values() if each._value_.bit_count() == 1)
+        parts = {each._name_: each._value_ for each in flags if each._value_ & value}
+        if sum(parts.values()) != value or isinstance(member, int):  # An IntFlag equals its number.
+            parts = {}
+    return (member_of, (cls, parts, _data_of(member), names)) if parts else (cls, (value,))
 
 
-def member_of(cls: Any, name: str | None, value: Any, data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
+def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
     """Return the member of ``cls`` for one of another version of it, whose members had these ``names``.
 
-    Names count first, since ``auto()`` renumbers. A member was renamed if its value has a name that the writer lacked.
+    ``parts`` has the member's name and value, or those of each flag in it. Names count first, since ``auto()``
+    renumbers. A member was renamed if its value has a name that the writer lacked.
     """
     members = cls.__members__
-    if name in members:
-        return members[name]
-    key: Any = name
-    if issubclass(cls, enum.Flag):  # Combinations have no name in Python 3.10, and are known by their bits.
-        known_bits = functools.reduce(operator.or_, (each._value_ for each in members.values()), 0)
-        if issubclass(cls, int) or not value & ~known_bits:
-            return cls(value)
-        key = value
-    elif name not in names and cls._missing_.__module__ != enum.__name__:  # The enum makes such members itself.
-        return cls(value)
-    for other, member in members.items():
-        if other not in names and member._value_ == value:
-            return member
+    known = []
+    for name, value in parts.items():
+        renamed = (each for other, each in members.items() if other not in names and each._value_ == value)
+        known += [members[name]] if name in members else list(renamed)[:1]
+    if len(known) == len(parts):
+        return functools.reduce(operator.or_, known)
     if _UNKNOWN not in vars(cls):
         setattr(cls, _UNKNOWN, {})
-    unknown = vars(cls)[_UNKNOWN]
-    if key not in unknown:
-        member = unknown[key] = cls._member_type_.__new__(cls, *data)
-        member._name_, member._value_ = name, value
-    return unknown[key]
+    unknown, name = vars(cls)[_UNKNOWN], "|".join(sorted(parts))
+    if name not in unknown:
+        member = unknown[name] = cls._member_type_.__new__(cls, *data)
+        value = sum(each._value_ for each in known) if issubclass(cls, enum.Flag) else parts[name]
+        vars(member).update(_name_=name, _value_=value, _sent_=(parts, data, names))
+    return unknown[name]

@@ -16,6 +16,7 @@ import marshal
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn
 
@@ -23,7 +24,7 @@ import msgspec
 
 from concoord_ray.errors import StorageError
 from concoord_ray.rsm.classes import fields_of
-from concoord_ray.rsm.codec import ChunkedBytes, ChunkedReader, Unpickler
+from concoord_ray.rsm.codec import ChunkedBytes, ChunkedReader, Makers, Unpickler
 from concoord_ray.rsm.context import CallContext, deep_stack, entered
 from concoord_ray.rsm.digest import address
 from concoord_ray.rsm.groups import Group, Record
@@ -65,7 +66,11 @@ def _supplied(what: str, *args: Any) -> Any:
 
 
 def _bound(instance: Any, name: str) -> MethodType:
-    return MethodType(getattr(type(instance), name), instance)
+    return MethodType(getattr(type(instance), name, partial(_removed, name)), instance)
+
+
+def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
+    raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
 
 
 class _Output:
@@ -429,11 +434,14 @@ class Reader:
         file = _Input(data, 0)
         file.object_id = self._object_id
         makers = {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
-        unpickler = Unpickler(file, makers, self._resolve)
+        unpickler = self._unpickler(file, makers)
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
         return value, following
+
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        return Unpickler(file, makers, self._resolve)
 
     def _supply(self, what: str, *args: Any) -> Any:
         if what == "effects":

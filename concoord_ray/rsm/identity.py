@@ -15,27 +15,24 @@ and redefine it whenever it comes again.
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import io
-import pickle
 import sys
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from cloudpickle import cloudpickle as _internals
 
 from concoord_ray.rsm import codec
-from concoord_ray.rsm.classes import Version, fields_of, sent_version, set_version
+from concoord_ray.rsm.classes import Version, sent_version, set_version
 from concoord_ray.rsm.enums import fill_enum, make_enum
+from concoord_ray.rsm.fields import Converting, as_instance_of, known_fields
 from concoord_ray.rsm.schema import PACKAGE
 
 #: Classes by ``Version.place``.
 Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
-
-_NO_DEFAULT = object()
 
 
 class ClassTable:
@@ -83,7 +80,9 @@ class ClassTable:
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
         """Unpickle a value. Raises ValueError if it does not fit the classes of the object's code."""
         loaded = codec.Unpickler(io.BytesIO(data), self.makers, resolve).load()
-        return _Converting(data, codec.Finder(self.makers, resolve), self._convert).load() if self._edited else loaded
+        if not self._edited:
+            return loaded
+        return Converting(io.BytesIO(data), codec.Finder(self.makers, resolve), self._converted).load()
 
     def arguments(
         self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
@@ -122,12 +121,9 @@ class ClassTable:
     def _known(self, version: Version) -> Any:
         """Return the class to use for a version, None if it has to be defined."""
         named = self._named(version.place, version)
-        known = next((each for each in named if self._replaces or _holds_all(each, version)), None)
+        known = next((each for each in named if self._replaces or version.fields in (None, known_fields(each))), None)
         if named and known is not named[0]:
             self._edited[version.place] = named
-            is_tuple = issubclass(named[0], tuple)  # Tuples compare by their items, whatever their class.
-            if version.place in self._names[0] if is_tuple else has_fixed_places(named[0]):
-                raise _misfit(version.place, version.fields or (), named[0])
         if known is None:
             id_ = self._linked(version).id
             known = self.received.get(id_, self._by_id.get(id_))
@@ -167,33 +163,24 @@ class ClassTable:
             _internals._class_setstate(cls, (fill_enum(cls, members), slots))
         return cls
 
-    def _convert(self, value: Any) -> None:
-        """Make a value an instance of the first class of its name that can hold it."""
+    def _converted(self, value: Any) -> Any:
+        """Return a value as an instance of the first class of its name that can hold it."""
         version = sent_version(type(value))
         if version is None or version.place not in self._edited:
-            return
+            return value
         named = self._edited[version.place]
         is_used = version.place in self._names[0]
         for cls in named[:1] if is_used else named:
-            if cls is type(value) or _become(value, cls):
-                return
+            converted = value if cls is type(value) else as_instance_of(cls, value)
+            if converted is not None:
+                return converted
         if is_used:
-            raise _misfit(version.place, fields_of(type(value)), named[0])
-
-
-class _Converting(pickle._Unpickler):
-    """Python's slow unpickler, which can pass each instance to ``convert`` before anything hashes it."""
-
-    def __init__(self, data: bytes, finder: codec.Finder, convert: Callable[[Any], None]) -> None:
-        super().__init__(io.BytesIO(data))
-        vars(self).update(find_class=finder.find_class, persistent_load=finder.persistent_load)
-        self._convert = convert
-
-    def _build(self: Any) -> None:
-        self.load_build()
-        self._convert(self.stack[-1])
-
-    dispatch: ClassVar[dict[int, Any]] = {**pickle._Unpickler.dispatch, pickle.BUILD[0]: _build}
+            raise ValueError(
+                f"The caller has another version of {version.place}, with the fields {known_fields(type(value))}, "
+                f"and the value does not fit into the object's, with {known_fields(named[0])}. The call was not "
+                f"executed. If the caller's code is newer, give it to the object first, with concoord.upgrade."
+            )
+        return value
 
 
 def package_of(name: str) -> str:
@@ -205,50 +192,3 @@ def is_of_library(module: str) -> bool:
     """Return whether a module is neither Python's nor ours."""
     package = package_of(module)
     return package not in (PACKAGE, "cloudpickle") and package not in sys.stdlib_module_names
-
-
-def has_fixed_places(cls: type) -> bool:
-    """Return whether a class keeps its fields in a tuple or in slots."""
-    return issubclass(cls, tuple) or any(vars(base).get("__slots__") for base in cls.__mro__)
-
-
-def _holds_all(cls: Any, sent: Version) -> bool:
-    """Return whether a class can hold every value of a version."""
-    own = sent_version(cls)
-    fields = fields_of(cls) if own is None or own.fields is None else own.fields
-    if sent.fields is None or sent.fields == fields:
-        return True
-    count = len(sent.fields)
-    return fields[:count] == sent.fields and all(name in getattr(cls, "_field_defaults", ()) for name in fields[count:])
-
-
-def _become(value: Any, cls: type) -> bool:
-    """Change the class of a value, unless a field that only one of the classes has is not at its default."""
-    if has_fixed_places(type(value)) or has_fixed_places(cls):
-        return False
-    attributes, fields = vars(value), fields_of(cls)
-    for name in fields_of(type(value)) if fields else ():  # A class without fields compares by identity.
-        given, default = attributes.get(name, _NO_DEFAULT), _default(type(value), name)
-        if name not in fields and given is not default and (type(given) is not type(default) or given != default):
-            return False
-    missing = {name: _default(cls, name) for name in fields if name not in attributes}
-    if any(default is _NO_DEFAULT for default in missing.values()):
-        return False
-    attributes.update(missing)
-    object.__setattr__(value, "__class__", cls)
-    return True
-
-
-def _default(cls: type, name: str) -> Any:
-    """Return the default of a field. Of factories only those count that are certainly deterministic."""
-    field: dataclasses.Field[Any] | None = getattr(cls, "__dataclass_fields__", {}).get(name)
-    factory: Any = field and field.default_factory
-    return factory() if factory in (list, dict, set, tuple, frozenset) else getattr(cls, name, _NO_DEFAULT)
-
-
-def _misfit(place: str, fields: tuple[str, ...], known: type) -> ValueError:
-    return ValueError(
-        f"The caller has another version of {place}, with the fields ({', '.join(fields)}), and the value does not fit "
-        f"into the object's, with ({', '.join(fields_of(known))}). The call was not executed. If the caller's is the "
-        f"newer one, give it to the object: concoord.upgrade(object, ItsClass, classes=[{known.__qualname__}])."
-    )

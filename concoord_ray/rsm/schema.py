@@ -48,7 +48,7 @@ HOMES = {
     **_tags("code", "rsm.classes", "StateProperty _fill_dispatcher _new_cache _new_dispatcher"),
     **_tags("code", "rsm.codec", "_class_of _sentinel"),
     **_tags("code", "rsm.enums", "member_of"),
-    **_tags("group", "rsm.group_data", "_bound _supplied"),
+    **_tags("group", "rsm.group_data", "_bound _removed _supplied"),
     **_tags("memory", "rsm.sharing", "_array_view _broken_iterator _fill_array _fill_cell _iterator _memoryview"),
     **_tags("memory", "rsm.sharing", "_owning_array _set_attributes _storage _typed_storage"),
 }

@@ -9,20 +9,21 @@ group gets the new class of its name, if there is one, and old code that stays i
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NoReturn
 
 import msgspec
 
 from concoord_ray.rsm.classes import fields_of, sent_version
-from concoord_ray.rsm.codec import ChunkedBytes
+from concoord_ray.rsm.codec import ChunkedBytes, ChunkedReader, Finder, Makers
 from concoord_ray.rsm.command import Upgrade
 from concoord_ray.rsm.context import CallContext
 from concoord_ray.rsm.digest import address, digest
+from concoord_ray.rsm.fields import Converting, defaults_of, has_fixed_places, with_defaults
 from concoord_ray.rsm.group_data import Loaded, Reader, Reference, Writer
 from concoord_ray.rsm.groups import Group, Record, Ties
-from concoord_ray.rsm.identity import ClassTable, has_fixed_places, package_of
+from concoord_ray.rsm.identity import ClassTable, package_of
 from concoord_ray.rsm.library import LOCAL, Code, Library, OtherPython
 from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.pickling import StatePickler, check
@@ -51,7 +52,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
             codes.append(library.retain(library.code_for(code_id, pickled)))  # Each may use the ones before.
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
         rebuild = Rebuild(record.group, library, effects, ties, names)
-        loaded = rebuild.load_upgraded(record, codes)
+        loaded = rebuild.load_upgraded(record, codes, migrates=migrates and bool(command.migrate))
         instance = loaded.instances[object_id]
         if command.migrate and migrates:
             mark(object_id, "migrate")
@@ -94,6 +95,10 @@ class _Migrating(ReadOnlyEffects):
         raise TypeError(f"migrate cannot {what}, since that could not be undone: call a method after the upgrade")
 
 
+class _NeedsDefaults(Exception):
+    """A class has new fields whose defaults are no class attributes, so the slower unpickler has to set them."""
+
+
 class Rebuild(Reader):
     """Loads a copy of a group with other classes, and puts it in the group's place."""
 
@@ -110,16 +115,17 @@ class Rebuild(Reader):
         self._code_of: dict[int, Code] = {}
         #: The id of the code that is replaced.
         self._replaced = b""
+        self._migrates = self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
         self._stored = {code.id: code.stored for code in group.codes}
         self._old_ties: list[Any] = []
         self._object_id = next(iter(group.members))
 
-    def load_upgraded(self, record: Record, codes: Sequence[Code]) -> Loaded:
+    def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
         """Load the group with new codes, of which the first is for ``record``."""
         self._codes += codes
         self._code_of[record.info.object_id] = codes[0]
-        self._replaced = record.code.id
+        self._replaced, self._migrates = record.code.id, migrates
         return self.load_again()
 
     def load_again(self) -> Loaded:
@@ -130,7 +136,11 @@ class Rebuild(Reader):
             self._old_ties = self._ties.of(group)
             data = writer.write(group, self._old_ties)
             self._stored = {code.id: writer.with_copies(code, group) for code in group.codes}
-        loaded = self.load(group, data)
+        try:
+            loaded = self.load(group, data)
+        except _NeedsDefaults:
+            self._fills_defaults = True
+            loaded = self.load(group, data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
             if code.id != group.members[object_id].code.id and instance is not None and type(instance) is not code.cls:
@@ -178,6 +188,11 @@ class Rebuild(Reader):
                 if name in parts.variables and not _are_equal(self._copy(self._replaced, name), parts.values[name]):
                     parts.assign(name, self._copy(self._replaced, name))
 
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        if self._fills_defaults:
+            return Converting(file, Finder(makers, self._resolve), with_defaults)
+        return super()._unpickler(file, makers)
+
     def _keep(self, code: Code) -> Code:
         """Return the code of a member that is not upgraded."""
         place = code.stored.place
@@ -224,7 +239,11 @@ class Rebuild(Reader):
         code = self._library.codes[code_id]
         if name in self._names and (code_id == self._replaced or not name.startswith(LOCAL) or not code.is_runnable):
             _check_fields(name, fields, self._names[name])
-            return self._use(self._names[name])
+            cls = self._names[name]
+            added = defaults_of(cls).keys() - fields if hasattr(cls, "__dataclass_fields__") else ()
+            if not self._fills_defaults and any(has_fixed_places(cls) or not hasattr(cls, each) for each in added):
+                raise _NeedsDefaults
+            return self._use(cls)
         if not code.is_runnable:
             raise OtherPython(name or code.origin, code.stored.python or (), name)
         return self._use(self._linked(self._library.load(code).classes[class_id]))
@@ -233,7 +252,8 @@ class Rebuild(Reader):
         """Return the new code's function of a name, or its variable if that has the same value; else the old one."""
         for code in self._codes:
             values = self.parts(code).values
-            if name in values:
+            # A failed migration must leave no trace in a collection that other objects share.
+            if name in values and not (self._migrates and isinstance(values[name], Collection)):
                 is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
                 if is_code or _are_equal(self._copy(code_id, name), values[name]):
                     return values[name]

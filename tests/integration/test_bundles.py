@@ -49,6 +49,20 @@ def import_client():
 print(ray.get(import_client.remote() if "+client" in sys.argv[1] else count.remote()))
 """
 
+#: A program that finds the package, and its libraries, in a plain folder.
+OWN_CLASS = """
+import sys
+sys.path.insert(0, sys.argv[1])
+from concoord_ray.rsm.codec import encode_class
+from concoord_ray.rsm.identity import ClassTable
+
+class Account:
+    def balance(self):
+        return 7
+
+print(ClassTable({}).load(encode_class(Account))().balance())
+"""
+
 
 def test_bundles_run_where_only_ray_is_installed(tmp_path: Path) -> None:
     server, client = (write_bundle(kind, tmp_path / "dist") for kind in ("server", "client"))
@@ -60,6 +74,7 @@ def test_bundles_run_where_only_ray_is_installed(tmp_path: Path) -> None:
         [concoord, "shutdown", "--address"],
         ["-c", JOB, str(server)],
         ["-c", JOB, str(client)],
+        ["-c", OWN_CLASS, str(tmp_path / "unpacked")],
     ]
     python = bare_python(tmp_path / "ray", "ray")
     pip = str(Path(sys.executable).parent)  # Which Ray runs to unpack a wheel.
@@ -73,4 +88,5 @@ def test_bundles_run_where_only_ray_is_installed(tmp_path: Path) -> None:
         "Ensemble 'default' is stopped.",
         "(2, True)",
         "True",
+        "7",
     ], done.stderr

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from concoord_ray.rsm import codec
 from concoord_ray.rsm.classes import version_of
 from concoord_ray.rsm.command import (
+    About,
     Batch,
     Call,
     Command,
@@ -22,6 +23,7 @@ from concoord_ray.rsm.command import (
     OpenSession,
     Outcome,
     Reply,
+    Upgrade,
     decode_plain,
     decode_refusal,
     encode_message,
@@ -148,6 +150,10 @@ class Client:
         """Call a method that answers at once."""
         return result(self.ask(calling(object_id, method, *args, **kwargs)))
 
+    def upgrade(self, object_id: int, cls: type, migrate: Any = None, *classes: type, force: bool = False) -> int:
+        """Upgrade an object, and return its version."""
+        return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, force=force))).version)
+
     def park(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> int:
         """Call a method that parks; returns the seq."""
         assert self.send(calling(object_id, method, *args, **kwargs)) == []
@@ -178,7 +184,15 @@ def creation(
         methods=method_flags(cls),
         args=codec.encode_arguments(args, kwargs),
         owner=owner,
+        about=About(version_of(cls).id),
     )
+
+
+def upgrading(object_id: int, cls: type, migrate: Any = None, *classes: type, force: bool = False) -> Upgrade:
+    pickled = b"" if migrate is None else codec.encode(migrate)
+    others = {version_of(each).id: codec.encode(each) for each in classes}
+    about = About(version_of(cls).id)
+    return Upgrade(object_id, cls.__name__, codec.encode(cls), method_flags(cls), about, pickled, others, force)
 
 
 def calling(object_id: int, method: str, *args: Any, owner: str = "main", **kwargs: Any) -> Call:

@@ -31,7 +31,16 @@ class RestoredLog(Log):
     def restore(self) -> Applied:
         self.executors[1] = Executor("here")
         self.executors[1].restore(self.executors[0].snapshot())
+        assert self.executors[1].unreadable == {}
         return self.executors[1].take_applied()
+
+
+class AlwaysRestoredLog(RestoredLog):
+    """Restores the second executor before every slot."""
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        self.restore()
+        return super().decide(*entries)
 
 
 def comparable(replies: list[Reply]) -> list[tuple[int, int, str]]:

@@ -7,18 +7,17 @@ import json
 import os
 import subprocess
 import sys
-import types
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 import pytest
 
-from concoord_ray.rsm import classes, codec
+from concoord_ray.rsm import codec
 from concoord_ray.rsm.classes import version_of
 from concoord_ray.rsm.methods import readonly
 from tests.rsm.log import Client, Log, calling, error, no_handles, result
+from tests.rsm.releases import Load
 from tests.rsm.restored import RestoredLog
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -182,29 +181,6 @@ def test_class_ids_are_equal_in_all_processes(tmp_path: Path) -> None:
     assert ask(COPIES) == own
     # Equal classes from two calls of ``make`` have one id.
     assert len(set(own)) == len(own) - 2
-
-
-Load = Callable[..., types.ModuleType]
-
-
-@pytest.fixture
-def load() -> Iterator[Load]:
-    """Load source as a module, as another process does, or a later run after an edit."""
-    loaded = set()
-
-    def make(source: str, name: str = "a_users_module") -> types.ModuleType:
-        module = types.ModuleType(name)
-        module.__file__ = f"/somewhere/{name}.py"
-        sys.modules[name] = module
-        loaded.add(name)
-        exec(compile(source, module.__file__, "exec"), vars(module))
-        return module
-
-    yield make
-    for name in loaded:
-        del sys.modules[name]
-        if classes._by_value.pop(name, False):
-            cloudpickle.unregister_pickle_by_value(types.ModuleType(name))
 
 
 CLASS = '''

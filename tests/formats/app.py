@@ -1,0 +1,59 @@
+"""The application whose objects are in the golden files. Do not change it: the files stand for its first release."""
+
+from __future__ import annotations
+
+import collections
+import enum
+from dataclasses import dataclass
+from typing import Any
+
+from concoord_ray import now, when
+from concoord_ray.threadingobject import DLock
+
+MISSING = object()
+
+
+@dataclass(frozen=True)
+class Key:
+    n: int
+
+
+class State(enum.Enum):
+    RUN = 1
+    DONE = 2
+
+
+class Jobs:
+    added = 0
+
+    def __init__(self) -> None:
+        self.states = {Key(0): State.RUN}
+        self.tries: dict[int, Key] = collections.defaultdict(lambda: Key(7))
+        self.note: Any = MISSING
+        self.lock = DLock()
+        self.buffer = bytearray(4)
+        self.view = memoryview(self.buffer)[2:]
+
+    def add(self, key: Key, state: State) -> None:
+        Jobs.added += 1
+        self.states[key], self.changed = state, now()
+
+    def check(self) -> list[Any]:
+        self.buffer[2] = 9
+        done = [n for n in range(3) if self.states.get(Key(n)) is State.DONE]
+        return [done, Jobs.added, self.note is MISSING, self.tries[1] == Key(7), self.view[0]]
+
+    def acquire(self) -> bool:
+        return self.lock.acquire()
+
+    @when(lambda self: len(self.states) > 3)
+    def wait(self) -> int:
+        return len(self.states)
+
+
+class Boss:
+    def __init__(self, jobs: Jobs) -> None:
+        self.jobs = jobs
+
+    def has(self, n: int) -> bool:
+        return Key(n) in self.jobs.states

@@ -1,0 +1,162 @@
+"""Every release reads the golden files of all formats, and those of another Python as soon as it has the classes."""
+
+from __future__ import annotations
+
+import copyreg
+import gc
+import json
+import pickle
+import re
+import sys
+import zlib
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+
+import msgspec
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray import objects, threadingobject
+from concoord_ray.rsm import schema
+from concoord_ray.rsm.command import CloseSession, Lookup
+from concoord_ray.rsm.executor import Executor
+from concoord_ray.rsm.objects import refuse
+from concoord_ray.rsm.snapshot import STATE_FORMAT
+from concoord_ray.storage.files import read_file
+from tests.formats import app
+from tests.formats.write import FOLDER, first_half
+from tests.local import local_ensemble
+from tests.rsm.log import Client, calling, result
+from tests.rsm.restored import RestoredLog
+
+BACKUPS = sorted(FOLDER.glob("*.backup"))
+OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
+PORTABLE = [path for path in BACKUPS if not path.name.startswith("format6")]
+FROZEN = refuse(concoord.StorageError("frozen"))
+
+
+def each_of(paths: list[Path]) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("path", paths, ids=[path.stem for path in paths])
+
+
+def restore(executor: Executor, data: bytes) -> None:
+    executor.restore(data)
+    for object_id in list(executor.unreadable):
+        executor.freeze(object_id, FROZEN)
+
+
+def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, dict[str | None, int]]:
+    """Return the session that holds everything, and the objects. The second executor has the present format."""
+    log = RestoredLog()
+    executor = log.executors[0]
+    if from_backup:
+        restore(executor, read_file(path)[1])
+    batches = msgspec.msgpack.decode(zlib.decompress(path.with_suffix(".log").read_bytes()))
+    for batch in batches[executor.next_slot :] if replays else ():
+        executor.apply(executor.next_slot, batch)
+    executor.take_applied()
+    log.batches = batches[: executor.next_slot]
+    log.restore()
+    holder = Client(log, 1)
+    holder.seq = 1000
+    return holder, {info.name: info.object_id for info in executor._objects.named()}
+
+
+def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
+    log = holder.log
+    assert result(log.decide(holder.again(1, Lookup("")))[0]).name == "AtomicLong"  # The kept answer.
+    assert holder.call(ids["Counter"], "increment") == 42
+    assert holder.call(ids["Map"], "get", "a") == [1, (2.5, None)]
+    assert holder.call(ids["lingering"], "locked") is True
+    assert [result(reply) for reply in log.pass_time(6)] == [False]
+    assert holder.call(ids["lingering"], "locked") is False
+    assert [result(reply) for reply in holder.send(CloseSession())] == [*[True] * 6, "task", None]
+
+
+def test_the_present_format_has_golden_files_of_two_pythons() -> None:
+    assert len([path for path in BACKUPS if path.name.startswith(f"format{STATE_FORMAT}-")]) >= 2
+
+
+@each_of(OURS)
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
+    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+    assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
+    assert holder.call(ids["boss"], "has", 0) is True
+    assert [holder.call(ids["keys"], "get", app.Key(n)) for n in (1, 2)] == [app.State.DONE, app.State.RUN]
+    holder.upgrade(ids["jobs"], type("Later", (app.Jobs,), {"__module__": __name__}))
+    assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
+    assert [result(each) for each in holder.send(calling(ids["jobs"], "add", app.Key(3), app.State.RUN))] == [None, 4]
+    check_shipped_objects(holder, ids)
+
+
+@each_of(PORTABLE)
+def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
+    check_shipped_objects(*resumed(path, from_backup=True, replays=False))
+
+
+@each_of([path for path in PORTABLE if path not in OURS])
+@pytest.mark.filterwarnings("ignore:Jobs.add changes")
+def test_objects_of_another_python_work_when_they_get_their_classes(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with local_ensemble(monkeypatch) as here:
+        moving = Executor("here")
+        moving.restore(read_file(path)[1], load=False)
+        restore(here.executor, moving.moved_to(here.client.boot.ensemble))
+        jobs, boss, keys = (here._handle(here.executor._objects.find(name)) for name in ("jobs", "boss", "keys"))
+        with pytest.raises(concoord.StorageError):
+            jobs.check()
+        # The release is the same, so its migration has been done.
+        assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
+        assert concoord.upgrade(boss, app.Boss).has(0) is True
+        assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
+        again = Executor(here.client.boot.ensemble)
+        again.restore(here.executor.snapshot())
+        assert len(again._objects.instances()) == len(again._objects)
+
+
+@each_of([path for path in BACKUPS if path not in PORTABLE and path not in OURS])
+def test_format_6_of_another_python_is_refused_with_the_way_out(path: Path) -> None:
+    with pytest.raises(concoord.SnapshotUnusable, match="take a new backup"):
+        Executor("here").restore(read_file(path)[1])
+
+
+def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
+    log = first_half()[0].log
+    assert isinstance(log, RestoredLog)
+    data = b"".join([bytes(log.executors[0].snapshot()), *log.batches])
+    pickled_names = re.findall(rb"\x8c.(concoord_ray[\w.]*)\x94", data, re.DOTALL)
+    assert set(pickled_names) == {b"concoord_ray.rsm.schema"}
+
+
+def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
+    found = {schema.tagged(tag, 1) for tag in schema.HOMES}
+    for package, names in ((objects, objects), (concoord, objects), (threadingobject, threadingobject)):
+        assert {getattr(package, name) for name in names.__all__} <= found
+    with pytest.raises(pickle.UnpicklingError, match="later release"):
+        schema.tagged("lock/DLock", 99)
+
+
+def attributes_by_tag() -> dict[str, str]:
+    executor = first_half()[0].log.executors[0]
+    todo: list[Any] = [instance for _, instance in executor._objects.instances()] + list(executor.ties.all())
+    seen, found = set(map(id, todo)), {}
+    for each in todo:
+        kind = type(each)
+        if reduced := schema.reduce_tagged(kind):
+            ordered = getattr(kind, "_fields", ()) or getattr(kind, "__struct_fields__", ())
+            names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
+            found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
+        for part in gc.get_referents(each):
+            if id(part) not in seen and not isinstance(part, (type, FunctionType, ModuleType)):
+                seen.add(id(part))
+                todo.append(part)
+    return dict(sorted(found.items()))
+
+
+def test_attributes_change_only_with_the_version_of_their_tag() -> None:
+    """``rsm.schema`` says what to do. Add lines to the file, and change none."""
+    recorded = json.loads((FOLDER / "attributes.json").read_text(encoding="utf-8"))
+    assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag) != names} == {}

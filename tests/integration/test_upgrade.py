@@ -1,0 +1,182 @@
+"""An application goes through releases while it runs, and data of earlier releases of this package start."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.rsm.command import Lookup
+from tests.formats import app
+from tests.formats.write import FOLDER
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.drivers import Drivers
+from tests.integration.members import await_full_strength, kill, leader
+from tests.integration.waiting import until
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+
+#: Release n keeps its count in units of 10 ** -n, so that a migration that is missed or repeated shows.
+TALLY = """
+from dataclasses import dataclass
+import concoord_ray as concoord
+from concoord_ray.threadingobject import DLock
+
+@dataclass(frozen=True)
+class Key:
+    name: str
+    def release(self): return {release}
+
+@concoord.replicated(name="tally", ensemble="releases")
+class Tally:
+    def __init__(self): self.counts, self.calls, self.is_open, self.lock = {{}}, [0] * 4, True, DLock()
+    def add(self, key, sender):
+        self.counts[key] = self.counts.get(key, 0) + 10 ** {release}
+        self.calls[sender] += 1
+        return self.is_open
+    def close(self): self.is_open = False
+    def acquire(self): return self.lock.acquire()
+    def release(self): self.lock.release()
+    @concoord.readonly
+    def report(self): return self.calls, [(key.release(), n / 10 ** {release}) for key, n in self.counts.items()]
+
+def migrate(tally):
+    tally.counts = {{key: 10 * count for key, count in tally.counts.items()}}
+"""
+
+WORKER = """
+import sys, time
+sys.path.insert(0, folder)
+from tally import Key, Tally, migrate
+tally = concoord.upgrade(Tally.options(get_if_exists=True).remote(), Tally, migrate)
+print("upgraded")
+calls = 1
+while tally.add(Key("all"), release):
+    calls += 1
+    time.sleep(0.002)
+    if calls % 50 == 0:
+        concoord.upgrade("tally", Tally, migrate)
+print(calls)
+"""
+
+
+def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, drivers: Drivers, tmp_path: Path) -> None:
+    """The application is an installed package that the replicas lack. Workers of all releases run to the end."""
+    own_ensemble("releases", storage=str(tmp_path / "data"), session_ttl_s=60.0)
+    workers = []
+    for release in (1, 2, 3):
+        folder = tmp_path / str(release) / "site-packages"
+        folder.mkdir(parents=True)
+        (folder / "tally.py").write_text(TALLY.format(release=release))
+        if release == 3:
+            arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--name", "releases"
+            assert "'tally' has version 3" in drivers.command(*arguments, cwd=folder).finish()[-1]
+        workers.append(drivers.start(WORKER, folder=str(folder), release=release))
+        assert workers[-1].line() == "upgraded"
+        if release == 1:
+            tally = concoord.get("tally", ensemble="releases")
+            tally.acquire()
+            waiting = tally.acquire.remote()
+            until(lambda: concoord.inspect("tally", ensemble="releases").use.n_waiting)
+        else:
+            kill(leader(await_full_strength("releases")))
+        await_more_calls(tally, release)
+    tally.close()
+    calls = [int(worker.finish()[-1]) for worker in workers]
+    assert tally.report() == ([0, *calls], [(3, sum(calls))])
+    report = concoord.inspect("tally", ensemble="releases")
+    assert (report.version, report.use.n_holders, report.use.n_waiting) == (3, 1, 1)
+    tally.release()
+    assert ray.get(waiting, timeout=60) is True
+    assert "keeps its later one" in workers[0].stderr()
+    assert "concoord.upgrade('tally', Tally)" in workers[1].stderr()
+
+
+def await_more_calls(tally: Any, releases: int) -> None:
+    """Wait until each worker has repeated its upgrade."""
+    before = tally.report()[0]
+    until(lambda: all(tally.report()[0][each + 1] > before[each + 1] + 60 for each in range(releases)), 90)
+
+
+class Before:
+    def __init__(self) -> None:
+        self.reads = 0
+
+    @concoord.readonly
+    def read(self) -> int:
+        return self.reads
+
+    def removed(self) -> None: ...
+
+
+class After:
+    reads: int
+
+    def read(self) -> int:
+        self.reads += 1
+        return self.reads
+
+    def added(self) -> str:
+        return "added"
+
+    def __len__(self) -> int:
+        return self.reads
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_old_handles_reach_the_new_methods() -> None:
+    old: Any = concoord.ReplicatedClass[..., Any](Before, name="changing").remote()
+    concoord.upgrade("changing", After)
+    assert [old.read(), asyncio.run(old.read.aio()), ray.get(old.read.remote(), timeout=60)] == [1, 2, 3]
+    in_task = ray.remote(lambda handle: ray.get(handle.read.remote()))
+    with pytest.raises(concoord.ProtocolViolation, match="get a new handle"):
+        ray.get(in_task.remote(old), timeout=90)
+    for _ in range(2):  # Before and after the handle has learned of the upgrade.
+        with pytest.raises(AttributeError, match="no public method 'removed' in version 2"):
+            old.removed()
+        assert old.added() == "added"
+    assert len(old) == 3
+    concoord.delete(old)
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_stored_handles_stay_alive_or_are_refused() -> None:
+    table = concoord.Map.remote()
+    table.set("c", concoord.Counter.remote())
+    witness = concoord.Counter.remote().concoord_reference()[1]
+    client = table.concoord_attachment().client
+
+    def are_handles_dropped() -> bool:
+        return client.submit(Lookup("", witness), readonly=True).exception(60) is not None
+
+    until(are_handles_dropped)
+    assert [table.get("c").increment() for _ in range(3)] == [1, 2, 3]
+    with pytest.raises(TypeError, match=r"ray\.get_actor"):
+        table.set("actor", ray.remote(Before).remote())
+
+
+def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
+    backup = next(
+        each for each in sorted(FOLDER.glob("format7*.backup")) if f"3{sys.version_info.minor}" not in each.name
+    )
+    try:
+        concoord.recover("moved", source=backup, replicas=2, acceptors=1)
+        assert concoord.get("Counter", ensemble="moved").increment() == 42
+        assert concoord.upgrade("boss", app.Boss, ensemble="moved").has(0) is True
+    finally:
+        concoord.shutdown("moved")
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="a data directory needs the Python that wrote it")
+def test_a_data_directory_of_format_6_starts(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    with zipfile.ZipFile(FOLDER / "format6-python311.zip") as archive:
+        archive.extractall(tmp_path)
+    own_ensemble("golden", storage=str(tmp_path), replicas=1, acceptors=1)
+    assert concoord.get("Counter", ensemble="golden").increment() == 42
+    assert concoord.get("jobs", ensemble="golden").check() == [[1, 2], 2, True, True, 9]
