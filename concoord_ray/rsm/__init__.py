@@ -26,8 +26,8 @@ Exactly once:
   A waiting call keeps its place in the queue. Calls that were in flight together may execute in another order.
 - R9. A call ends with ``QuorumLost`` only if it was never sent to a leader, so that a retry is safe. If it may have
   executed, it ends with ``OutcomeUnknown``.
-- R10. What a method changed before it raised stays changed, on every replica alike, as with a local object. A replica
-  that runs out of memory stops instead of answering, because the others may have had enough.
+- R10. What a method changed before it raised stays changed, on every replica alike, as with a local object. An
+  executor that runs out of memory, or lacks a library, stops instead of answering, because the others may not.
 
 Reads and time:
 
@@ -42,10 +42,9 @@ Snapshots:
 
 - R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock of
   two conditions, and each group can be loaded, or fail, alone. Sessions, timers and code are stored apart from these.
-- R15. Followers take the regular snapshots, because pickling holds the interpreter lock. The leader takes them too only
-  while fewer than two other replicas are present.
+- R15. Followers take the regular snapshots. The leader takes them too only while fewer than two others are present.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that a majority
-  of all contradicts goes on from a snapshot of theirs. Without a majority the ensemble answers no calls.
+  of all contradicts goes on from a snapshot of theirs. Without a majority the objects that differ are quarantined.
 
 Waiting calls:
 
@@ -55,4 +54,16 @@ Waiting calls:
   Guards change nothing. One that raises answers its caller with the error.
 - R19. Fencing tokens come from one counter for the whole ensemble, which starts higher after each recovery. They never
   repeat or fall, even if a lock is deleted and created again.
+
+Faults of user code:
+
+- R20. User code runs only in the executor process. A crash, a hang or a missing library decides nothing: the replica
+  rolls back to the start of that slot, and waits.
+- R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and holds
+  from there on every replica. A leader proposes none while it knows a replica that has survived the slot, and executes
+  nothing before it has learned the verdicts of earlier leaders.
+- R22. A verdict says which of the skipped calls may have been answered. If the log shows that a leader has executed
+  them, they are kept, and run when the object is resumed. Else the error names the slots in doubt.
+- R23. A replica that has executed what a verdict skips rolls back; if it cannot, it takes another's snapshot before it
+  leads. Only if no other replica leads does its own state become the ensemble's, and the object's error says so.
 """

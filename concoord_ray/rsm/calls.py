@@ -16,6 +16,7 @@ from concoord_ray.errors import (
     FrameTooLarge,
     OutcomeUnknown,
     Overloaded,
+    ResultTooLarge,
 )
 from concoord_ray.paxos.membership import Size
 from concoord_ray.rsm.command import (
@@ -24,11 +25,14 @@ from concoord_ray.rsm.command import (
     Entry,
     ExpireSession,
     OpenSession,
+    Quarantine,
     Reply,
+    Verdict,
 )
-from concoord_ray.rsm.context import CallContext, Scope, entered
+from concoord_ray.rsm.context import CallContext, Scope, current, entered
 from concoord_ray.rsm.digest import DigestReport
 from concoord_ray.rsm.groups import Frozen, Group, Ties
+from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.objects import ObjectTable, refuse, value
 from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Session, candidates, new_answer
 from concoord_ray.rsm.wait_queue import PARKED, Alarm, Primitive, Timers, Waiter, has_run
@@ -79,7 +83,7 @@ _SMALL_BYTES = 1 << 10
 _MOST_CROWDED = 1000
 
 
-class Applied(msgspec.Struct, gc=False):
+class Applied(msgspec.Struct, array_like=True, gc=False):
     """The results of applying slots."""
 
     #: Every slot below this one is applied.
@@ -99,6 +103,11 @@ class Applied(msgspec.Struct, gc=False):
     ended: list[int] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
+    #: The verdicts that these slots carry, and whether one came after calls had run that it skips.
+    verdicts: tuple[Verdict, ...] = ()
+    is_late: bool = False
+    #: All quarantined objects; None if they have not changed.
+    quarantined: tuple[Quarantine, ...] | None = None
 
 
 class Calls:
@@ -140,7 +149,10 @@ class Calls:
         self._kept_bytes = 0
         #: Sessions whose calls are refused in this slot.
         self._refusing: tuple[int, ...] = ()
-        self._draws = 0
+        #: Random generators given out in this slot, by object.
+        self._draws: dict[int, int] = {}
+        #: False in slots of releases that counted the draws of all objects together.
+        self._draws_apart = True
         #: Grants of calls that have no answer yet, in order.
         self._grants: dict[tuple[int, int], list[Grant]] = {}
         #: The frozen groups in which something is held.
@@ -238,7 +250,12 @@ class Calls:
         """
         config, size = self._config, len(answer.payload)
         if size > self._max_payload_bytes:
-            return refuse(too_large(seq, "its result", size, self._max_payload_bytes))
+            text = (
+                f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
+                f"most {self._max_payload_bytes} fit. Return less at a time, or start the ensemble with a larger "
+                f"max_frame_bytes."
+            )
+            return refuse(ResultTooLarge(text))
         is_over = session.kept_bytes + size > _EXCESS * config.max_unacknowledged_bytes
         if is_over or self._kept_bytes + size > _EXCESS * config.max_kept_bytes:
             text = (
@@ -315,13 +332,14 @@ class Calls:
         with entered(self._own_context()):
             for scope in scopes:
                 for primitive in list(session.holdings.get(scope, ())):
-                    primitive.losing(scope)
+                    if self._may_run(primitive, "losing"):
+                        primitive.losing(scope)
 
     def _release(self, session: Session, scopes: list[Scope]) -> None:
         with entered(self._own_context()):
             for scope in scopes:
                 for primitive in session.holdings.pop(scope, ()):
-                    if self._objects.group(primitive.object_id) is not None:
+                    if self._may_run(primitive, "release_scope"):
                         primitive.release_scope(scope)
 
     def _cancel(self, session: Session, command: Cancel) -> CancelResult:
@@ -348,7 +366,8 @@ class Calls:
         """Undo the grants of a call, the last first."""
         with entered(self._own_context()):
             for grant in reversed(grants):
-                grant.primitive.give_back(grant.detail)
+                if self._may_run(grant.primitive, "give_back"):
+                    grant.primitive.give_back(grant.detail)
 
     def _withdraw(self, waiters: Collection[Waiter]) -> None:
         """Take waiters out of their queues for good. The caller answers their calls.
@@ -360,7 +379,13 @@ class Calls:
             waiter.queue.remove(waiter)
         with entered(self._own_context()):
             for waiter in waiters:
-                waiter.primitive.gone(waiter)
+                if self._may_run(waiter.primitive, "gone"):
+                    waiter.primitive.gone(waiter)
+
+    def _may_run(self, primitive: Primitive, hook: str) -> bool:
+        """Return whether an object still has a primitive, and blame it for a hook, which may reach user code."""
+        mark(primitive.object_id, f"{type(primitive).__name__}.{hook}")
+        return self._objects.group(primitive.object_id) is not None
 
     def _unpark(self, session: Session, seq: int) -> None:
         session.parked.pop(seq).deadline_ns = None
@@ -415,8 +440,10 @@ class Calls:
             fired = True
             with entered(self._own_context()):
                 if isinstance(due, Alarm):
-                    due.primitive.rings(due)
+                    if self._may_run(due.primitive, "rings"):
+                        due.primitive.rings(due)
                     continue
+                mark(due.object_id, f"the timeout of {due.method}")
                 due.queue.remove(due)
                 result = due.primitive.timed_out(due)
                 if result is not PARKED:
@@ -429,9 +456,13 @@ class Calls:
         """See ``Effects``. In the log every change is allowed."""
 
     def random(self) -> random.Random:
-        """See ``Effects``. Seeded by the ensemble, the slot, and the number of earlier draws in this slot."""
-        self._draws += 1
-        return random.Random(f"{self._ensemble}/{self.next_slot}/{self._draws}")
+        """See ``Effects``. Seeded by the ensemble, the slot, the object and its earlier draws in this slot.
+
+        Other objects' draws do not count, so that a verdict that skips them changes nothing here.
+        """
+        object_id = current().object_id if self._draws_apart else 0
+        draw = self._draws[object_id] = self._draws.get(object_id, 0) + 1
+        return random.Random(f"{self._ensemble}/{self.next_slot}/{draw + (object_id << 32)}")
 
     def next_token(self) -> int:
         """See ``Effects``."""
@@ -499,10 +530,10 @@ class Calls:
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
-    """Return the error for a call, or a result, that is too large to be sent."""
+    """Return the error for a call, or the result of a read, that is too large to be sent."""
     return FrameTooLarge(
-        f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Pass large data by reference, as a "
-        f"path or a key, or start the ensemble with a larger max_frame_bytes."
+        f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large data "
+        f"by reference, as a path or a key, or start the ensemble with a larger max_frame_bytes."
     )
 
 

@@ -11,7 +11,7 @@ granted however short the call's timeout was.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from concoord_ray.config import Config
@@ -27,8 +27,10 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.membership import Size
 from concoord_ray.rsm import snapshot
 from concoord_ray.rsm.calls import GENERATION_SHIFT, Applied, Calls, as_reply, too_large
-from concoord_ray.rsm.codec import ChunkedBytes
+from concoord_ray.rsm.codec import ChunkedBytes, MissingCode
 from concoord_ray.rsm.command import (
+    AFTER_ENTRIES,
+    BEFORE_ENTRIES,
     NO_SLOT_AFTER,
     PLAIN,
     Acknowledge,
@@ -41,6 +43,7 @@ from concoord_ray.rsm.command import (
     Create,
     Delete,
     DescribeObject,
+    DiscardCalls,
     EndSession,
     EndTask,
     Entry,
@@ -52,9 +55,12 @@ from concoord_ray.rsm.command import (
     Lookup,
     OpenSession,
     Outcome,
+    Quarantine,
     Reply,
     Resize,
+    Resume,
     Upgrade,
+    Verdict,
     decode_batch,
     decode_command,
     encode_message,
@@ -62,8 +68,9 @@ from concoord_ray.rsm.command import (
 from concoord_ray.rsm.context import CallContext, Owner, even_stack
 from concoord_ray.rsm.digest import DigestReport, ObjectDigest, ReplyDigests, digest, in_turn, reply_digest
 from concoord_ray.rsm.inspection import SessionUses, Uses, uses
-from concoord_ray.rsm.marker import mark
-from concoord_ray.rsm.objects import Kind, ObjectTable, no_such, no_such_id, raised, refuse, run, value
+from concoord_ray.rsm.marker import MARKER, Marker, mark
+from concoord_ray.rsm.objects import ObjectTable, no_such, no_such_id, raised, refuse, run, value
+from concoord_ray.rsm.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.rsm.sessions import Answer, Keepers, Session
 from concoord_ray.rsm.upgrade import is_known
 from concoord_ray.rsm.wait_queue import PARKED, ReadOnlyEffects, Waiter
@@ -97,6 +104,8 @@ STATE = (
 #: Maximum number of objects that a divergence check compares, and of nodes in each.
 _DIGEST_OBJECTS = 64
 _DIGEST_NODES = 500
+#: More fencing tokens than the calls in a full log can have drawn.
+_TOKENS_IN_LOG = 1 << 24
 _OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 
@@ -113,10 +122,15 @@ class Executor(Calls):
         self._checkpoint_slot = 0
         #: The last slot with a stamp that was executed here.
         self._stamped_slot = -1
-        #: What is known about quarantined objects, encoded.
-        self.quarantine_state = b""
+        self._quarantines = Quarantines(self)
+        self._marker = MARKER
         #: Why objects could not be loaded by ``restore``, until they are frozen. No entry may execute before that.
         self.unreadable: dict[int, str] = {}
+
+    @property
+    def objects(self) -> ObjectTable:
+        """The replicated objects."""
+        return self._objects
 
     # The log.
 
@@ -124,11 +138,16 @@ class Executor(Calls):
         """Execute one slot. ``take_applied`` returns the results."""
         self.apply_batch(slot, decode_batch(batch_value))
 
-    def apply_batch(self, slot: int, batch: Batch) -> None:
-        """Execute one slot whose value is already decoded."""
+    def apply_batch(self, slot: int, batch: Batch, verdicts: Sequence[Verdict] = ()) -> None:
+        """Execute one decoded slot. ``verdicts`` must have those on it that this or any later known slot carries.
+
+        Raises CannotExecute. After any exception the state is undefined.
+        """
         if slot != self.next_slot:
             raise Diverged(f"asked to execute slot {slot} when slot {self.next_slot} is next; this replica stops.")
-        self._draws = 0
+        marker = self._marker
+        marker.slot, marker.entry = slot, BEFORE_ENTRIES
+        self._draws, self._draws_apart = {}, batch.applied_below >= 0
         self._refusing = batch.crowded
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
@@ -138,10 +157,15 @@ class Executor(Calls):
             self.wall_ns = batch.wall_ns
         recursion_limit = even_stack()
         try:
-            if self._may_have_timers and self._fire_timers():
-                self._run_ready(None)
-            for entry in batch.entries:
-                self._apply_entry(entry)
+            if verdicts or batch.verdicts or self._quarantines.pending or self.unreadable:
+                self._apply_with_verdicts(batch, [each for each in verdicts if each.slot == slot])
+            else:
+                if self._may_have_timers and self._fire_timers():
+                    self._run_ready(None)
+                for marker.entry, entry in enumerate(batch.entries):
+                    self._apply_entry(entry)
+        except MissingCode as error:
+            raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
         self.stop_sign = batch.stop_sign or self.stop_sign
@@ -149,30 +173,42 @@ class Executor(Calls):
         if self.next_slot - self._checkpoint_slot >= self._config.checkpoint_interval_slots:
             self._digest_state()
 
+    def _apply_with_verdicts(self, batch: Batch, verdicts: list[Verdict]) -> None:
+        """Execute a slot between a fault and its verdict, both included."""
+        quarantines, applied = self._quarantines, self._applied
+        quarantines.begin_slot(batch, verdicts)
+        if any(each.answered_below == self.next_slot > 0 for each in quarantines.pending):
+            self._tokens += _TOKENS_IN_LOG  # Skipped calls may have drawn some, which must not repeat (Rule R19).
+        quarantines.enforce([each for each in verdicts if each.entry == BEFORE_ENTRIES], None)
+        if self.unreadable:
+            raise unreadable_fault(self.unreadable)
+        if self._fire_timers():
+            self._run_ready(None)
+        for index, entry in enumerate(batch.entries):
+            self._marker.entry = index
+            quarantines.enforce([each for each in verdicts if each.entry == index], entry)
+            self._apply_entry(entry)
+        quarantines.enforce([each for each in verdicts if each.entry == AFTER_ENTRIES], None)
+        if batch.verdicts:
+            applied.is_late |= quarantines.end_slot(batch.verdicts)
+            applied.verdicts += batch.verdicts
+        if verdicts or batch.verdicts:
+            applied.quarantined = self.quarantined
+
     def _digest_state(self) -> None:
         """Digest the state at this slot. Other replicas must reach the same digest at the same slot."""
         slot = self.next_slot
-        objects = tuple(
-            ObjectDigest(
-                info.object_id,
-                info.class_name,
-                digest(instance, budget=_DIGEST_NODES, seed=slot),
-            )
-            for info, instance in in_turn(self._objects.instances(), slot, _DIGEST_OBJECTS)
-        )
+        self._marker.entry = AFTER_ENTRIES
+        objects = []
+        for info, instance in in_turn(self._objects.instances(), slot, _DIGEST_OBJECTS):
+            mark(info.object_id, "__getstate__")
+            found = digest(instance, budget=_DIGEST_NODES, seed=slot)
+            objects.append(ObjectDigest(info.object_id, info.class_name, found))
         rest = (self.time_ns, self.wall_ns, self._tokens, self._next_session, self._parked, len(self._sessions))
         replies = self._replies.take()
-        report = DigestReport(slot, self._checkpoint_slot, objects, replies, digest(rest, budget=100, seed=slot))
+        report = DigestReport(slot, self._checkpoint_slot, tuple(objects), replies, digest(rest, budget=100, seed=slot))
         self._applied.digests.append(report)
         self._checkpoint_slot = slot
-
-    def kinds_of(self, entries: Iterable[Entry]) -> set[Kind]:
-        """Return which user code these entries would run."""
-        return self._objects.kinds_of(entries)
-
-    def calls_in(self, entries: Iterable[Entry]) -> list[str]:
-        """Return the calls among these entries as text, each with its object."""
-        return self._objects.calls_in(entries)
 
     def _apply_entry(self, entry: Entry) -> None:
         session = self._sessions.get(entry.session)
@@ -252,6 +288,8 @@ class Executor(Calls):
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> Answer | None:
         """Execute a command seen for the first time. Returns None if its call is parked."""
+        if self._quarantines.pending and (answer := self._quarantines.intercept(command)) is not None:
+            return answer
         if isinstance(command, Call):
             if session.id in self._refusing and not self._objects.gives_back(command):
                 return self._refusal()
@@ -259,6 +297,7 @@ class Executor(Calls):
             result = self._objects.call(context, command)
             return self._finish(session, entry.seq, command.object_id, command.method, result)
         if isinstance(command, Create):
+            mark(self._objects.next_id, f"{command.class_name}.__init__")
             return self._create(session, entry, command)
         if isinstance(command, Delete):
             if self._delete((command.object_id,)):
@@ -270,6 +309,10 @@ class Executor(Calls):
             return self._construct(session, entry, command)
         if isinstance(command, Upgrade):
             return self._upgrade(command)
+        if isinstance(command, Resume):
+            return self._resume_object(command)
+        if isinstance(command, DiscardCalls):
+            return value(self._quarantines.discard_calls(command.object_id))
         if isinstance(command, Cancel):
             return value(int(self._cancel(session, command)))
         if isinstance(command, CloseSession):
@@ -308,7 +351,7 @@ class Executor(Calls):
             said = b""
         else:
             said = reply_digest(answer.outcome, answer.payload, result, seed=self.next_slot)
-        self._replies.add(self._objects.class_name(object_id), method, _OUTCOME_BYTES[answer.outcome] + said)
+        self._replies.add(self._objects.class_name(object_id), method, _OUTCOME_BYTES[answer.outcome] + said, object_id)
         return answer
 
     def _create(self, session: Session, entry: Entry, command: Create) -> Answer:
@@ -364,8 +407,13 @@ class Executor(Calls):
 
     def _delete(self, object_ids: Collection[int]) -> bool:
         """Delete objects. Returns whether any of them existed."""
-        deleted = {object_id for object_id in object_ids if self._objects.delete(object_id)}
+        deleted = set()
+        for object_id in object_ids:
+            mark(object_id, "__del__")
+            if self._objects.delete(object_id):
+                deleted.add(object_id)
         if deleted:
+            self._tidy_quarantines()
             self._keepers.forget(deleted)
             self._turn_away(deleted, "The object was deleted while this call waited in it.")
         return bool(deleted)
@@ -375,6 +423,7 @@ class Executor(Calls):
         creation = self._objects.creation_again(command)
         if isinstance(creation, Answer):
             return creation
+        mark(command.object_id, f"{creation.class_name}.__init__")
         answer = self._create(session, entry, creation)
         if answer.outcome is Outcome.VALUE:
             moved = self._objects.replace_by_last(command.object_id)
@@ -386,6 +435,7 @@ class Executor(Calls):
 
     def _upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and thaw it. A repetition does nothing, but that the present class thaws."""
+        self._quarantines.catch_up(command.object_id)
         record = self._objects.record(command.object_id)
         if record is None:
             return no_such_id(command.object_id)
@@ -395,6 +445,7 @@ class Executor(Calls):
             if error is not None:
                 return error
             self._attach(record.group)
+            self._tidy_quarantines()
         return value(record.info)
 
     def _turn_away(self, object_ids: Collection[int], why: str) -> None:
@@ -424,7 +475,35 @@ class Executor(Calls):
         self.size, self.resized_slot = size, self.next_slot
         return value((self.resized_slot, *size))
 
-    # Frozen groups.
+    # Quarantines, and the frozen groups behind them.
+
+    @property
+    def quarantined(self) -> tuple[Quarantine, ...]:
+        """The quarantined objects."""
+        return self._quarantines.listed()
+
+    @property
+    def quarantine_state(self) -> bytes:
+        """The quarantines, as a snapshot has them."""
+        return self._quarantines.stored()
+
+    def _resume_object(self, command: Resume) -> Answer:
+        if self._objects.info(command.object_id) is None:
+            return no_such_id(command.object_id)
+        self._quarantines.resume(command.object_id)
+        self._tidy_quarantines()
+        return value(None)
+
+    def _tidy_quarantines(self) -> None:
+        if self._quarantines.tidy():
+            self._applied.quarantined = self.quarantined
+
+    def scratch(self, data: bytes, skip: Collection[int]) -> Executor:
+        """Return another executor, restored from a snapshot. Its faults are those of this one's present entry."""
+        other = Executor(snapshot.header(data).ensemble, self._config)
+        other._marker = Marker()
+        other.restore(data, skip)
+        return other
 
     def freeze(self, object_id: int, answer: Answer) -> None:
         """Detach an object's group, and run none of its code. Its parked calls, and every later use, get ``answer``.
@@ -499,7 +578,9 @@ class Executor(Calls):
         finally:
             mark(0, "")
         before = self._sessions
+        self._quarantines = Quarantines(self, state.pop("quarantine_state"))
         vars(self).update(state)
+        self._applied.quarantined = self.quarantined
         self._may_have_timers = True
         self._tokens = max(self._tokens, self._first_token)
         self._frozen_with_holders = []
@@ -523,7 +604,10 @@ class Executor(Calls):
         """Answer a read from the applied state, without changing it.
 
         Returns None if it asked for the time, which no slot from ``since_slot`` on has set yet: run it again later.
+        So it does while objects are ``unreadable``: the next slot leads to a verdict on them.
         """
+        if self.unreadable:
+            return None
         try:
             command = decode_command(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
@@ -531,7 +615,10 @@ class Executor(Calls):
         effects = ReadOnlyEffects(self)
         if type(command) is Call and self._objects.is_readonly(command.object_id, command.method):
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
-            result = self._objects.call(context, command)
+            try:
+                result = self._objects.call(context, command)
+            except MissingCode as error:
+                result = raised(ModuleNotFoundError(str(error)))
         else:
             context = CallContext(effects, entry.session, entry.seq, "", 0)
             result = run(context, self._look_up, (command,))

@@ -7,7 +7,7 @@ Invariants:
   an answer, the same on every replica, and the log moves on. What it changed before it raised stays changed, as with a
   local object;
 - ``MemoryError`` is an answer only if the command asked for more than any machine has: if ordinary amounts are still
-  available. Else the fault is this process's, and the replica must stop;
+  available. Else the fault is this process's, and the executor must stop, as it must if it lacks a library;
 - an object without a name lives while a process has a handle of it, or a member of its group refers to it;
 - an object that could not be in a snapshot is not created. What its methods add later is found by the next snapshot.
 """
@@ -33,14 +33,11 @@ from concoord_ray.rsm.command import (
     Construct,
     Create,
     DescribeObject,
-    Entry,
-    ListUses,
     MethodFlag,
     ObjectInfo,
     Outcome,
     Refusal,
     Upgrade,
-    decode_command,
     encode_message,
     encode_plain,
 )
@@ -51,6 +48,7 @@ from concoord_ray.rsm.groups import FIRST_SEARCH, Deleted, Group, Host, Record
 from concoord_ray.rsm.identity import ClassTable
 from concoord_ray.rsm.inspection import MOST_BYTES, ObjectReport, shown, use
 from concoord_ray.rsm.library import Code, Library, StoredCode
+from concoord_ray.rsm.marker import MARKER, mark
 from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, with_command
 from concoord_ray.rsm.pickling import by_address, check, size_of
 from concoord_ray.rsm.sessions import Answer, Session, new_answer
@@ -79,9 +77,6 @@ class _Refused(Exception):
 
 #: Methods that proxies call to show an object. No handle has methods of these names.
 _SHOWN: dict[str, Callable[[Any], str]] = {"__repr__": repr, "__str__": str}
-
-#: User code as (class name, method name).
-Kind = tuple[str, str]
 
 
 class ObjectTable:
@@ -129,6 +124,7 @@ class ObjectTable:
         used = use(sessions, info, command.limit)
         if not _is_running(record.group):
             return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
+        mark(info.object_id, f"{info.class_name}.__repr__")
         others = by_address(other.instance for other in record.group.members.values())
         size_bytes, fault = None, ""
         try:
@@ -255,6 +251,7 @@ class ObjectTable:
         if record is None or record.instance is None or record.group.frozen is not None:
             return _unusable(command.object_id, record)
         context.method = command.method
+        mark(command.object_id, f"{record.info.class_name}.{command.method}")
         is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
         return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
 
@@ -309,6 +306,7 @@ class ObjectTable:
         with self._reading(record):
             must_wait = record.guards.waits(condition) or not self._guard_holds(record, command, given)
         if not must_wait:
+            mark(command.object_id, f"{record.info.class_name}.{command.method}")
             return run(context, self._invoke, (record, context, command))
         self._link(record, given)  # A change of these may make the guard hold.
         parked = record.guards.park(command, condition)
@@ -343,6 +341,7 @@ class ObjectTable:
         if ready is None:
             return None
         context = context_of(ready.waiter)
+        mark(object_id, f"{record.info.class_name}.{ready.call.method}")
         result = (
             run(context, self._invoke, (record, context, ready.call)) if ready.error is None else raised(ready.error)
         )
@@ -354,6 +353,7 @@ class ObjectTable:
 
     def _guard_holds(self, record: Record, call: Call, given: list[int]) -> bool:
         """Evaluate the guard of a call, and append the objects among the arguments that it sees to ``given``."""
+        mark(record.info.object_id, f"the guard of {record.info.class_name}.{call.method}")
         guard = _guard_of(record, call)
         if not guard.sees_arguments:
             return guard.holds(record.instance, (), {})
@@ -483,7 +483,8 @@ class ObjectTable:
         for other in others:
             for group, winner in ((other, record.group), (record.group, other)):
                 names = {place: cls for code in reversed(winner.codes) for place, cls in code.names.items()}
-                align(group, names, self.library, self._effects, self._effects.ties)
+                with MARKER.blaming(MARKER.position().object_id):
+                    align(group, names, self.library, self._effects, self._effects.ties)
             self._merge(record.group, other)
         return bool(others)
 
@@ -513,50 +514,6 @@ class ObjectTable:
             self._deleted.pop(object_id, None)
 
     # Flags and names of methods.
-
-    def kinds_of(self, entries: Iterable[Entry]) -> set[Kind]:
-        """Return which user code these entries would run. Commands that cannot be decoded are left out."""
-        kinds: set[Kind] = set()
-        last = b""
-        for entry in entries:
-            if entry.command == last:  # Bursts repeat their calls.
-                continue
-            last = entry.command
-            try:
-                command = decode_command(entry.command)
-            except (ValueError, RecursionError):
-                continue
-            if isinstance(command, Call):
-                record = self._objects.get(command.object_id)
-                kinds.add(("" if record is None else record.info.class_name, command.method))
-            elif isinstance(command, Create):
-                kinds.add((command.class_name, "__init__"))
-            elif isinstance(command, Construct):
-                kinds.add((self.class_name(command.object_id), "__init__"))
-            elif isinstance(command, DescribeObject):
-                info = self.find(command.name)
-                kinds.add(("" if info is None else info.class_name, "__repr__"))
-            elif isinstance(command, ListUses):  # No user code, but slow if very many calls wait.
-                kinds.add(("concoord", "ps"))
-        return kinds
-
-    def calls_in(self, entries: Iterable[Entry]) -> list[str]:
-        """Return the calls among these entries as text, each with its object."""
-        told: dict[str, None] = {}
-        for entry in entries:
-            try:
-                command = decode_command(entry.command)
-            except (ValueError, RecursionError):
-                continue
-            if isinstance(command, Create):
-                told[f"{command.class_name}.__init__ of a new object"] = None
-            elif isinstance(command, (Call, Construct)):
-                record = self._objects.get(command.object_id)
-                name = None if record is None else record.info.name
-                object_named = f"object {command.object_id}" + ("" if name is None else f" ({name!r})")
-                method = command.method if isinstance(command, Call) else "__init__"
-                told[f"{self.class_name(command.object_id)}.{method} of {object_named}"] = None
-        return list(told)
 
     def is_readonly(self, object_id: int, method: str) -> bool:
         """Return whether the method may run outside the log. Also true for a missing one, to report it as such."""
@@ -647,7 +604,9 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
 
 
 def raised(error: BaseException) -> Answer:
-    """Return an exception as an answer."""
+    """Return an exception as an answer. Raises MissingCode again: that depends on the replica, not on the log."""
+    if type(error) is codec.MissingCode:
+        raise error
     if type(error) is _Refused:
         return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.

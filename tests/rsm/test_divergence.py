@@ -1,4 +1,4 @@
-"""Replicas whose states diverge: they are reported, restored from the majority, or halted if there is none."""
+"""Replicas whose states diverge: they are reported, and restored from the majority."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
@@ -33,7 +32,7 @@ from concoord_ray.rsm.objects import raised, refuse, value
 from concoord_ray.rsm.transfer import Snapshot, StateKeeping
 from tests.cluster import Client, Cluster, entry_of
 from tests.paxos.pieces import follower, replica, sent
-from tests.rsm.log import calling, refused
+from tests.rsm.log import calling
 
 M = TypeVar("M", bound=Hashable)
 
@@ -344,18 +343,6 @@ def test_a_diverged_leader_steps_down_and_is_restored() -> None:
     assert cluster.leader.me.index != old
     totals = {each.total for node in cluster.nodes.values() for _, each in node.executor._objects.instances()}
     assert totals == {30}
-
-
-def test_replicas_halt_if_no_state_has_a_majority() -> None:
-    cluster, client, careless = started(replace(CONFIG, replicas=2))
-    client.call(careless, "drift", 0)
-    for _ in range(15):
-        client.submit(calling(careless, "add"))
-        cluster.run(0.1)
-    assert all(node.service.state.halted for node in cluster.nodes.values())
-    seq = client.submit(calling(careless, "add"))
-    cluster.run(3.0)
-    assert refused(client.ended[seq]) == "Diverged"  # type: ignore[arg-type]
 
 
 def test_equal_replicas_log_no_divergence(caplog: pytest.LogCaptureFixture) -> None:
