@@ -6,7 +6,7 @@ The ``Config`` is fixed when the ensemble is created, and is the same for all me
 from __future__ import annotations
 
 import math
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -39,6 +39,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     registries: int = 1
     #: Ray's strategy for placing the members on nodes: SPREAD, STRICT_SPREAD, PACK or STRICT_PACK.
     placement: str = "SPREAD"
+    #: The nodes that may have members, in Ray's syntax: ``{"ray.io/market-type": "!spot", "disk": "in(ssd,nvme)"}``.
+    label_selector: dict[str, str] = {}
+    #: A label of nodes, such as "ray.io/availability-zone", over whose values the members are spread.
+    failure_domain: str = ""
+    #: Ray's runtime environment for the members. Without one they have the cluster's environment, not a job's.
+    runtime_env: dict[str, Any] = {}
 
     # Disks.
     #: The directory for the data of acceptors and replicas, on the disk of each node; empty for none.

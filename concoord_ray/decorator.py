@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment
 from concoord_ray.cluster.refs import Lifeline
+from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
 from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, init
 from concoord_ray.errors import ConfigurationError
@@ -360,9 +361,10 @@ def replicated(
 
 
 def attach_or_init(ensemble: str) -> Attachment:
-    """Return the attachment to an ensemble; start it with default settings if it does not exist."""
+    """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
     found = find_attachment(ensemble)
     if found is None:
+        check_implicit_start(ensemble)
         init(ensemble)
         found = attachment_to(ensemble)
     return found

@@ -22,23 +22,33 @@ import socket
 import tempfile
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 import ray
 
-from concoord_ray import logs
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, environment, records
 from concoord_ray.cluster.attachment import ask, attachment_to, detach
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus, build, destroy, gather_status, resize
+from concoord_ray.cluster.members import (
+    EnsembleStatus,
+    MemberStatus,
+    await_answer,
+    await_nodes,
+    build,
+    destroy,
+    gather_status,
+    missing_nodes,
+    resize,
+)
 from concoord_ray.cluster.records import NameRecord, Plan, Rescued, Run
-from concoord_ray.cluster.restart import find_data, find_replaced, is_displaced, next_generation
+from concoord_ray.cluster.restart import find_data, find_replaced, next_generation
+from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
 from concoord_ray.handle import Handle
-from concoord_ray.net.handshake import Address
+from concoord_ray.paxos.membership import Size
 from concoord_ray.rsm.command import (
     Delete,
     DescribeObject,
@@ -65,7 +75,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_ENSEMBLE = "default"
 _LOOK_AGAIN_S = 0.1
-#: Time without a leader before the nodes are asked where the members' data are.
+#: Time without a leader before ``init`` says why it waits.
 _LEADERLESS_S = 10.0
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 #: How long a replica that has left because of a fault may take to return its state.
@@ -111,8 +121,8 @@ class Ensemble:
         Actors of removed members are stopped.
 
         Raises ConfigurationError if the numbers are impossible, or Ray cannot place the new members: then nothing has
-        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself; or,
-        if the error says so, another resize was running all the time, and this one has not begun. Safe to repeat.
+        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. Of
+        concurrent resizes the last one counts, and all wait for it. Safe to repeat.
         """
         return resize(self._plan, replicas, acceptors, timeout_s)
 
@@ -124,67 +134,70 @@ class Ensemble:
 def init(
     name: str = DEFAULT_ENSEMBLE,
     *,
-    replicas: int = 3,
-    acceptors: int = 3,
-    registries: int = 1,
+    replicas: int | None = None,
+    acceptors: int | None = None,
+    registries: int | None = None,
     storage: str | Path | None = None,
-    placement: str = "SPREAD",
-    session_ttl_s: float = 10.0,
+    placement: str | None = None,
+    label_selector: Mapping[str, str] | None = None,
+    failure_domain: str | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+    session_ttl_s: float | None = None,
     timeout_s: float = 120.0,
     **settings: Any,
 ) -> Ensemble:
-    """Start the ensemble called ``name``, or attach to it if it runs (then its own settings apply).
+    """Start the ensemble called ``name``, or attach to it if it runs.
+
+    A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
+    the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, in memory.
 
     ``acceptors`` store the log, and any minority of them may die; ``replicas`` execute calls, and all but one may die.
     ``registries`` keep the directory of members. A process that is silent for ``session_ttl_s`` loses what it holds.
 
     ``storage`` is a directory on the disk of every node. With it, everything is on disk before it is acknowledged.
     After all actors, or all of Ray, have stopped, the same call starts the ensemble again as it was, on the nodes that
-    have its data; it waits for as many of them as are necessary. It does so too if Ray has restarted the members on
-    other nodes, where they have no majority. Start Ray on all nodes first: if no node with data is up, nothing shows
-    that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's directory: an acceptor that
-    has forgotten a promise can undo decisions. Rename the directory instead, as in ``acceptor-0.bad``, and a view
-    change adds a new acceptor.
+    have its data; it waits for as many of them as are necessary. Start Ray on all nodes first: if no node with data is
+    up, nothing shows that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's
+    directory: an acceptor that has forgotten a promise can undo decisions. Rename the directory instead, as in
+    ``acceptor-0.bad``, and a view change adds a new acceptor.
     Without ``storage``, a majority of the acceptors and one replica must stay alive.
 
-    ``placement`` is the placement group's strategy: ``SPREAD`` works on one machine, ``STRICT_SPREAD`` requires a node
-    for each index. Members started from their data, or by ``resize``, may still meet on one node after successive
-    losses of machines, since Ray keeps them apart only by the nodes of that time; ``status`` shows it.
+    Members are kept apart as nodes come and go. With ``placement="SPREAD"`` they share nodes while there are too few;
+    with ``STRICT_SPREAD`` they never do. ``label_selector`` chooses nodes, in Ray's syntax; of these, nodes that are
+    not spot and have no GPUs are preferred. ``failure_domain`` is a label, such as the zone, to spread them over too.
+    Members have the cluster's environment and ``runtime_env``, not the ``runtime_env`` of the calling job.
 
     ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the logs of all
     members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
 
-    Raises ConfigurationError if the settings cannot work, or if within ``timeout_s`` the members cannot be placed, too
-    few of the nodes with data are up, or a recovery has not ended. Safe to repeat, from any process.
+    Raises ConfigurationError if the settings cannot work or contradict the existing ensemble, or if within
+    ``timeout_s`` the members cannot be placed, too few of the nodes with data are up, or a recovery has not ended. Safe
+    to repeat, from any process.
     """
-    config = config_of(
-        replicas=replicas,
-        acceptors=acceptors,
-        registries=registries,
-        placement=placement,
-        storage=storage,
-        session_ttl_s=session_ttl_s,
-        **settings,
-    )
+    settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
+    settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
+    return start_or_attach(name, {**settings, "storage": storage, "runtime_env": runtime_env}, {}, timeout_s)
+
+
+def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
+    """See ``init``. The ``defaults`` are for a new ensemble, and may differ from an existing one."""
+    given = with_environment(settings)
+    config = config_of(**{**defaults, **given})
     check_name(name)
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
-    plan = _start(name, config, until_s)
-    if _is_displaced(plan, until_s):
-        text = "the members of %r run away from their data, without a majority: they start again where these are"
-        logger.warning(text, name)
-        detach(name)
-        destroy(plan)
-        plan = _start(name, plan.config, until_s, has_data=True)
-    attachment_to(name, plan.ensemble, plan.run_id).client.wait_until_open(max(1.0, until_s - time.monotonic()))
+    plan = _start(name, config, given, until_s)
+    _await_leader(plan, until_s)
     return Ensemble(plan)
 
 
-def _start(name: str, config: Config, until_s: float, *, has_data: bool = False) -> Plan:
+def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan:
     """Return the plan of the ensemble, once all of its actors run."""
-    plan, is_ours = _find_or_propose(name, config, until_s, has_data=has_data)
-    if not records.is_running(plan):
+    plan, is_ours = _find_or_propose(name, config, given, until_s)
+    if records.is_running(plan):
+        environment.reconciler_of(plan, until_s)
+    else:
         try:
             build(plan, until_s)
         except BaseException:
@@ -194,36 +207,42 @@ def _start(name: str, config: Config, until_s: float, *, has_data: bool = False)
     return plan
 
 
-def _is_displaced(plan: Plan, until_s: float) -> bool:
-    """Wait for a leader; return True if there can be none until the members are started where their data are.
-
-    Log why there is none, if that takes long. The last seconds are left to the caller.
-    """
+def _await_leader(plan: Plan, until_s: float) -> None:
+    """Wait until the ensemble answers, also if this process has a session already. Log why, if that takes long."""
     client, told = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
-    while until_s - time.monotonic() > _LEADERLESS_S:
+    while True:
+        left_s = until_s - time.monotonic()
+        patience_s = min(_LEADERLESS_S, max(1.0, left_s))
         try:
-            client.wait_until_open(_LEADERLESS_S)
+            client.wait_until_open(patience_s)
+            await_answer(client, patience_s)
         except QuorumLost as error:
+            if left_s <= _LEADERLESS_S:
+                raise
             if str(error) != told:
                 told = str(error)
                 logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), told)
-            if plan.config.storage and (is_displaced(plan) or not records.is_held_by(plan)):
-                return True  # Or another process has restarted it.
+            time.sleep(_LOOK_AGAIN_S)
         else:
-            break
-    return False
+            return
 
 
-def _find_or_propose(name: str, config: Config, until_s: float, *, has_data: bool) -> tuple[Plan, bool]:
+def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
     """Return the plan that holds the name, and whether it was proposed here, from data if there are any."""
+    size = Size(config.acceptors, config.replicas)
     while True:
         held = _await_end(name, until_s)
-        if held.plan is not None:
-            return held.plan, False
-        run = find_data(config.storage, name, until_s, must_exist=has_data) if config.storage else None
-        if run is None:
-            if has_data:  # Another process has begun to start it.
-                continue
+        if held.run is not None:
+            check_agreement(held.run, given)
+            return held.run.plan, False
+        lacks_nodes = missing_nodes(config, size)
+        run = find_data(config.storage, name, until_s) if config.storage else None
+        if run is not None:
+            run = for_restart(run, given)
+        elif lacks_nodes:  # The nodes that are still to come may have data.
+            await_nodes(name, config, size, until_s)
+            continue
+        else:
             run = Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
         if records.propose(run, held):  # Otherwise another process was faster, and the data may have changed since.
             return run.plan, True
@@ -401,7 +420,8 @@ def recover(
     head = snapshot_header(last.data)
     state = Executor(head.ensemble)
     state.restore(last.data)  # Proves, before anything is stopped, that the state can be restored.
-    config = old.config if old is not None and not settings else config_of(**settings)
+    config = old.config if old is not None and not settings else config_of(**with_environment(settings))
+    await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     known = (state.generation, 0 if old is None else old.generation, last_generation)
     generation = next_generation(known, time.time())
@@ -598,36 +618,3 @@ def checked_object_name(name: Any) -> str:
     except UnicodeEncodeError as error:
         raise ConfigurationError(f"name={name!r}: there is no such text: {error}.") from error
     return name
-
-
-def _directory(storage: Any) -> str:
-    if storage in (None, ""):
-        return ""
-    if not isinstance(storage, (str, Path)):
-        raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or None to keep all in memory.")
-    storage = str(storage)
-    if "://" in storage:
-        raise ConfigurationError(f"storage={storage!r}: give a directory on the disk of every node, not an address.")
-    return str(Path(storage).expanduser().absolute())
-
-
-def config_of(**settings: Any) -> Config:
-    """Return the settings given to ``init``, with defaults for the rest. Raises ConfigurationError."""
-    unknown = sorted(settings.keys() - set(Config.__struct_fields__))
-    if unknown:
-        raise ConfigurationError(
-            f"init() has no setting {', '.join(unknown)}. The settings are: {', '.join(Config.__struct_fields__)}."
-        )
-    if "storage" in settings:
-        settings["storage"] = _directory(settings["storage"])
-    if settings.get("log_to"):
-        settings["log_to"] = str(Address.parse(str(settings["log_to"]), logs.DEFAULT_PORT))
-    if settings.get("log_level"):
-        logs.level_of(str(settings["log_level"]))
-    for field, value in settings.items():
-        default = getattr(Config(), field)
-        if isinstance(default, float) and isinstance(value, int) and not isinstance(value, bool):
-            settings[field] = float(value)
-        elif type(value) is not type(default):
-            raise ConfigurationError(f"{field}={value!r}: give a value of type {type(default).__name__}.")
-    return Config(**settings)

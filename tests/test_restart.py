@@ -15,8 +15,8 @@ from concoord_ray.cluster import records, restart
 from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
-    _is_displaced,
     find_data,
+    homes_of,
     judge,
     next_generation,
     scan_disk,
@@ -107,7 +107,8 @@ def test_usable_prefers_nodes_with_room_if_they_share_a_disk(disk: Disk, tmp_pat
     everywhere = [(node, kept) for node in ("a", "head", "m", "z")]
     found, _ = judge(str(tmp_path), NAME, usable(everywhere, {"a", "m", "z"}))
     assert found is not None
-    assert found.nodes == {0: "a", 1: "m", 2: "z"}
+    assert found.layout is not None
+    assert found.layout.nodes == {0: "a", 1: "m", 2: "z"}
     alone = usable([("head", kept)], {"a"})
     assert alone == [("head", kept)]
 
@@ -186,30 +187,34 @@ def replicates(index: int, applied_slot: int) -> MemberReport:
     return MemberReport(Member(Role.REPLICA, index, 9), Address("h", 1), "n", 1, FIRST, applied_slot=applied_slot)
 
 
-def test_acceptors_that_run_without_their_data_are_displaced(disk: Disk) -> None:
+AWAY = {0: "x", 1: "x", 2: "x"}
+
+
+def test_acceptors_return_to_their_data_if_there_is_no_majority_without(disk: Disk) -> None:
     ((_, kept),) = finds(disk)
 
-    def idle(*indices: int) -> list[NodeData]:
-        return [msgspec.structs.replace(kept, acceptors={i: kept.acceptors[i]}, replicas={}) for i in indices]
+    def idle(*indices: int) -> dict[str, NodeData]:
+        return {f"n{i}": msgspec.structs.replace(kept, acceptors={i: kept.acceptors[i]}, replicas={}) for i in indices}
 
     newborn = [runs(index, run_id=2) for index in range(3)]
-    assert _is_displaced(newborn, idle(0, 1, 2))
-    assert _is_displaced([runs(0), *newborn[1:]], idle(1, 2))
-    assert _is_displaced([runs(0)], idle(1)), "Ray has no place for the others"
-    assert not _is_displaced([runs(0), runs(1), newborn[2]], idle(2)), "a majority votes"
-    assert not _is_displaced(newborn, idle(1)), "too little is there"
-    assert not _is_displaced([], []), "nothing is known"
+    assert homes_of(AWAY, newborn, idle(0, 1, 2)) == {0: "n0", 1: "n1", 2: "n2"}
+    assert homes_of(AWAY, [runs(0), *newborn[1:]], idle(0, 1, 2)) == {1: "n1", 2: "n2"}, "a voter stays"
+    assert homes_of({0: "x", 1: "", 2: ""}, [runs(0)], idle(1)) == {1: "n1"}
+    assert not homes_of(AWAY, [runs(0), runs(1), newborn[2]], idle(2)), "a majority votes"
+    assert not homes_of(AWAY, [], {"a": kept, "x": kept, "z": kept}), "they are starting, on a shared disk"
+    assert not homes_of(AWAY, [], {}), "nothing is known"
     later = View(5, tuple(acceptor(index, 2) for index in range(3)), (0, 1, 2), 900)
-    assert not _is_displaced([runs(0, 2, later)], idle(0, 1, 2)), "what is on the disks was replaced long ago"
+    assert not homes_of(AWAY, [runs(0, 2, later), replicates(0, 900)], idle(0, 1, 2)), "they were replaced long ago"
 
 
-def test_replicas_that_run_without_the_only_snapshot_are_displaced(disk: Disk) -> None:
+def test_a_replica_returns_to_the_only_snapshot(disk: Disk) -> None:
     ((_, kept),) = finds(disk)
-    voting = [runs(index) for index in range(3)]
-    idle = [msgspec.structs.replace(kept, acceptors={}, replicas={0: 500})]
-    assert _is_displaced([*voting, *(replicates(index, 0) for index in range(3))], idle)
-    assert not _is_displaced([*voting, replicates(0, 0), replicates(1, 0), replicates(2, 500)], idle)
-    assert not _is_displaced([*voting, replicates(0, 0)], idle), "the others may have it"
+    voting, empty = [runs(index) for index in range(3)], [replicates(index, 0) for index in range(3)]
+    idle = {"n": msgspec.structs.replace(kept, acceptors={}, replicas={0: 500})}
+    assert homes_of(AWAY, [*voting, *empty], idle) == {0: "n"}
+    assert not homes_of(AWAY, [*voting[:2], *empty], idle), "its acceptor is needed where it is"
+    assert not homes_of(AWAY, [*voting, *empty[:2], replicates(2, 500)], idle)
+    assert not homes_of(AWAY, [*voting, empty[0]], idle), "the others may have it"
 
 
 class Nodes:
@@ -262,12 +267,6 @@ def test_no_empty_ensemble_begins_while_a_node_may_have_data(
     Nodes(monkeypatch, {"head": [], "second": answer})
     with pytest.raises(ConfigurationError, match=why):
         find_data(str(tmp_path), NAME, until_s=0.0)
-
-
-def test_no_empty_ensemble_begins_if_data_must_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    Nodes(monkeypatch, {"head": []})
-    with pytest.raises(ConfigurationError, match="no node that has any is in the cluster"):
-        find_data(str(tmp_path), NAME, until_s=0.0, must_exist=True)
 
 
 def test_find_data_names_silent_nodes_in_its_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,7 @@ SUBCOMMANDS = {
     "ps": "operate",
     "inspect": "operate",
     "resize": "operate",
+    "drain": "operate",
     "backup": "operate",
     "recover": "operate",
     "kill-session": "operate",

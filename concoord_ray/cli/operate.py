@@ -32,6 +32,7 @@ from concoord_ray.cluster import members, ray_private, records
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import count_nodes
+from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import printable
@@ -61,6 +62,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_ps,
         _add_inspect,
         _add_resize,
+        _add_drain,
         _add_backup,
         _add_recover,
         _add_kill_session,
@@ -74,33 +76,27 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "init",
         parents=[anywhere],
         help="start an ensemble",
-        description="Start an ensemble, which then runs as long as the Ray cluster does. Harmless if it runs already: "
-        "then it keeps its own settings.",
+        description="Start an ensemble, which then runs as long as the Ray cluster does. Harmless if it runs "
+        "already; settings that contradict it are an error. What is not given here comes from the environment: "
+        "CONCOORD_STORAGE, CONCOORD_SESSION_TTL_S, and so on for every setting.",
     )
     parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
-    parser.add_argument(
-        "--replicas",
-        type=int,
-        default=_DEFAULTS.replicas,
-        metavar="N",
-        help="all but one may die; default: %(default)s",
-    )
-    parser.add_argument(
-        "--acceptors",
-        type=int,
-        default=_DEFAULTS.acceptors,
-        metavar="N",
-        help="a minority may die; default: %(default)s",
-    )
-    parser.add_argument(
-        "--registries", type=int, default=_DEFAULTS.registries, metavar="N", help="default: %(default)s"
-    )
+    for role, text in (
+        ("replicas", "all but one may die; "),
+        ("acceptors", "a minority may die; "),
+        ("registries", ""),
+    ):
+        parser.add_argument(f"--{role}", type=int, metavar="N", help=f"{text}default: {getattr(_DEFAULTS, role)}")
     parser.add_argument(
         "--placement",
-        default=_DEFAULTS.placement,
         help="a strategy of Ray's placement groups: SPREAD works on one machine, STRICT_SPREAD insists on a node for "
-        "each acceptor and each replica; default: %(default)s",
+        f"each acceptor and each replica; default: {_DEFAULTS.placement}",
     )
+    parser.add_argument(
+        "--label-selector", metavar="SELECTOR", help="the nodes that may have members: JSON, or 'disk=ssd,zone=in(a,b)'"
+    )
+    parser.add_argument("--failure-domain", metavar="LABEL", help="spread the members over the values of this label")
+    parser.add_argument("--runtime-env", metavar="JSON", help="Ray's runtime environment for the members")
     parser.add_argument(
         "--storage",
         metavar="DIRECTORY",
@@ -108,7 +104,7 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "there; by default everything is in memory",
     )
     parser.add_argument(
-        "-l", "--log-to", metavar="HOST:PORT", default="", help="send the logs of all members to a `concoord logdaemon`"
+        "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
     )
     parser.add_argument(
         "--wait-for-nodes", type=int, default=1, metavar="N", help="wait until the cluster has N nodes; default: 1"
@@ -121,21 +117,26 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 def _init(options: argparse.Namespace) -> int:
     """Start the ensemble, and print its settings."""
-    sizes = {name: getattr(options, name) for name in ("replicas", "acceptors", "registries", "placement")}
-    Config(**sizes)  # Report impossible settings before waiting for nodes.
+    given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
+    for name in ("label_selector", "runtime_env"):
+        if given[name] is not None:
+            given[name] = parse(name, given[name], f"--{name.replace('_', '-')}")
+    config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
     if not options.timeout > 0:
         raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")
     until_s = time.monotonic() + options.timeout
     connect(options.address)
     _wait_for_nodes(options.wait_for_nodes, until_s)
     left_s = max(1.0, until_s - time.monotonic())
-    started = ensemble.init(options.name, timeout_s=left_s, storage=options.storage, log_to=options.log_to, **sizes)
+    started = ensemble.init(options.name, timeout_s=left_s, **given)
     config = started.config
     print(
         f"Ensemble {started.name!r} runs: acceptors {config.acceptors}, replicas {config.replicas}, "
         f"registries {config.registries}, placement {config.placement}"
         f"{f', storage {config.storage}' if config.storage else ''}."
     )
+    for warning in started.status().warnings:
+        print(f"Warning: {warning}", file=sys.stderr)
     return 0
 
 
@@ -165,14 +166,51 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
     add_options(parser)
+    parser.add_argument(
+        "--wait-ready",
+        action="store_true",
+        help="wait until the ensemble runs at full strength, and is as well spread as the cluster allows; exit with 1 "
+        "if it is not in time",
+    )
+    parser.add_argument(
+        "--tolerate",
+        type=_between(int, 0, 99),
+        default=0,
+        metavar="N",
+        help="also require that it survives the loss of N nodes",
+    )
+    _add_timeout(parser, "--wait-ready waits so long")
     parser.set_defaults(run=_status)
 
 
+def _add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument(
+        "--timeout",
+        type=_between(float, 0, 86400),
+        default=120.0,
+        metavar="SECONDS",
+        help=f"{text}; default: %(default)g",
+    )
+
+
 def _status(options: argparse.Namespace) -> int:
-    """Print the status; return 1 if no call can be executed."""
+    """Print the status; return 1 if no call can be executed, or the ensemble is not as ready as was asked."""
     connect(options.address)
-    status = show(options, partial(ensemble.status, options.name), status_as_text, status_as_plain)
-    return 0 if status.is_healthy else 1
+    until_s = time.monotonic() + (options.timeout if options.wait_ready else 0)
+
+    def suffices(status: EnsembleStatus) -> bool:
+        is_well = status.is_ready if options.wait_ready else status.is_healthy
+        return is_well and status.tolerates_node_failures >= options.tolerate
+
+    def look() -> EnsembleStatus:
+        while time.monotonic() < until_s:
+            plan = records.find_plan(options.name)
+            if plan is not None and suffices(status := members.gather_status(plan)):
+                return status
+            time.sleep(_NODE_POLL_INTERVAL_S)
+        return ensemble.status(options.name)
+
+    return 0 if suffices(show(options, look, status_as_text, status_as_plain)) else 1
 
 
 def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
@@ -187,6 +225,10 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields["voters"] = status.voters
     fields["has_quorum"] = status.has_quorum
     fields["has_diverged"] = status.has_diverged
+    fields["tolerates_node_failures"] = status.tolerates_node_failures
+    fields["tolerates_domain_failures"] = status.tolerates_domain_failures
+    fields["is_ready"] = status.is_ready
+    fields["warnings"] = list(status.warnings)
     fields["problem"] = problem_of(status) or None
     fields["faults"] = faults_of(status)
     fields["leader"] = None if status.leader is None else plain(status.leader)
@@ -200,6 +242,12 @@ def status_as_text(status: EnsembleStatus) -> str:
     lines = columns([_HEADINGS, *(tuple(_cells(member)) for member in _members(status))])
     leader = "" if status.leader is None else f"replica {status.leader.index} leads, a majority of acceptors votes."
     headline = f"Ensemble {status.name!r}, epoch {status.epoch}: {problem_of(status) or leader}"
+    if status.is_healthy:
+        domains = (
+            "" if status.tolerates_domain_failures is None else f"; failure domains: {status.tolerates_domain_failures}"
+        )
+        lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
+        lines += [f"Warning: {warning}" for warning in status.warnings]
     return "\n".join([headline, *lines, *map(printable, faults_of(status))])
 
 
@@ -465,6 +513,33 @@ def _resize(options: argparse.Namespace) -> int:
     plan = existing_plan(options.name)
     status = members.resize(plan, options.replicas, options.acceptors, options.timeout)
     print(f"Ensemble {options.name!r} has acceptors {len(status.acceptors)}, replicas {len(status.replicas)}.")
+    return 0
+
+
+def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    parser = subparsers.add_parser(
+        "drain",
+        parents=[anywhere],
+        help="move all members off a node, and return when it may go",
+        description="Move the members of all ensembles off a node while calls go on, and return when it may go. If no "
+        "other node can take them, it may go once none of them leads and the others can do without them. The exit "
+        "code is 1 if it is still needed after the timeout. Ray's own tasks and actors are not touched.",
+    )
+    parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")
+    parser.add_argument("--undo", action="store_true", help="let the node have members again")
+    _add_timeout(parser, "wait so long")
+    parser.set_defaults(run=_drain)
+
+
+def _drain(options: argparse.Namespace) -> int:
+    """Drain the node, or end its drain."""
+    connect(options.address)
+    node_id = members.find_node(options.node)
+    if options.undo:
+        records.mark_drained(node_id, is_drained=False)
+    else:
+        members.drain(node_id, options.timeout)
+    print(f"Node {node_id[:_NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")
     return 0
 
 

@@ -60,6 +60,7 @@ from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.members import gather_status, resize
 from concoord_ray.cluster.records import Phase, Plan
+from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config
 from concoord_ray.decorator import replicated
 from concoord_ray.ensemble import shutdown
@@ -74,7 +75,7 @@ from concoord_ray.errors import (
 from concoord_ray.logs import DEFAULT_PORT as LOG_PORT
 from concoord_ray.logs import LogReceiver
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Role, position_of
 from concoord_ray.rsm.command import Lookup, ObjectInfo
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
@@ -249,7 +250,7 @@ def _check_object(options: argparse.Namespace, found: Ticket) -> None:
 def _check_storage(options: argparse.Namespace, name: str, config: Config) -> None:
     """Raise ConfigurationError if the ensemble keeps its data elsewhere than ``-w`` wants."""
     storage = config.storage
-    if options.writetodisk and ensemble.config_of(storage=options.writetodisk).storage != storage:
+    if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
             f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'in memory'}, as its first "
             f"terminal has decided. Leave -w away."
@@ -262,11 +263,13 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
 def _start_ensemble(options: argparse.Namespace) -> Plan:
     """Start the ensemble that is named after the object, or find it: it outlives terminals that were killed."""
     name = options.objectname
-    ensemble.init(name, replicas=1, acceptors=1, registries=1, storage=options.writetodisk, log_to=options.logger)
+    if (running := records.find_plan(name)) is not None:
+        _check_storage(options, name, running.config)
+    defaults = {"replicas": 1, "acceptors": 1, "registries": 1, "log_to": options.logger}
+    ensemble.start_or_attach(name, {"storage": options.writetodisk}, defaults, _JOIN_TIMEOUT_S)
     plan = records.find_plan(name)
     if plan is None:
         raise ConcoordError(f"{name} was stopped while it was starting.")
-    _check_storage(options, name, plan.config)
     return plan
 
 
@@ -388,7 +391,8 @@ def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, e
         elif terminal.index is not None:
             if terminal.index != shown:
                 say(f"{terminal.role} {shown} has left. This terminal goes on with {terminal.role} {terminal.index}.")
-            actors.send_log(terminal.plan, (terminal.role, terminal.index), receivers, level)
+            index = records.find_layout(terminal.plan).newest[terminal.index]
+            actors.send_log(terminal.plan, (terminal.role, index), receivers, level)
             tickets.renew()
 
     def keep_looking() -> None:
@@ -507,7 +511,7 @@ class Terminal:
         """``role`` is ACCEPTOR or REPLICA."""
         self.plan = plan
         self.role = role
-        #: The index of its member, None before ``join`` and after ``leave``.
+        #: The position of its member, None before ``join`` and after ``leave``.
         self.index: int | None = None
         self._group: PlacementGroup | None = None
         self._lock = threading.Lock()
@@ -515,7 +519,7 @@ class Terminal:
     @property
     def count(self) -> int:
         """The number of members of its role."""
-        size = records.find_size(self.plan)
+        size = records.find_layout(self.plan).size
         return size.replicas if self.role is Role.REPLICA else size.acceptors
 
     def join(self, timeout_s: float, *, may_add: bool = True) -> bool:
@@ -598,7 +602,7 @@ class Terminal:
     def _is_in_view(self) -> bool:
         found = gather_status(self.plan)
         members = found.replicas if self.role is Role.REPLICA else found.acceptors
-        return any(member.index == self.index and member.alive and member.in_view for member in members)
+        return any(position_of(member.index) == self.index and member.alive and member.in_view for member in members)
 
     def _resize(self, count: int, until_s: float) -> None:
         replicas, acceptors = (count, None) if self.role is Role.REPLICA else (None, count)

@@ -4,8 +4,8 @@ The actors are named, detached and restarted by Ray. The constructor argument is
 on any node, and is so small that Ray keeps it inline. The actor imports the installed package, so its code does not
 depend on the job that created it.
 
-Groups cannot grow: the first placement group has a bundle for each initial index, each later index has a group of its
-own, and so has every index whose data are on a known node.
+Acceptor, replica and registry of one index share a placement group, which is bound to one node. Ray restarts their
+processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import contextlib
 import gc
 import logging
 import os
+import threading
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pkgutil import resolve_name
@@ -26,8 +27,10 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from concoord_ray.cluster import records
-from concoord_ray.cluster.ray_private import group_near
+from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster.ray_private import draining_nodes
 from concoord_ray.cluster.records import NAMESPACE, Plan
+from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageError
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import Address
@@ -37,6 +40,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
 from concoord_ray.roles.node import exit_broken
+from concoord_ray.storage.durable import retire_data
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
@@ -48,41 +52,46 @@ if TYPE_CHECKING:
 #: a node unavailable to tasks.
 ROLE_MEMORY_BYTES = 1 << 20
 _BUNDLE_MEMORY_BYTES = 3 * ROLE_MEMORY_BYTES
+_BUNDLE = {"memory": float(_BUNDLE_MEMORY_BYTES)}
+_NODE_LABEL = "ray.io/node-id"
+#: The resource that only the head node has.
+_HEAD = "node:__internal_head__"
 
 
-def bundles_of(plan: Plan, size: Size) -> int:
-    """Return how many bundles a size needs: bundle i is for acceptor i, replica i and registry i."""
-    return max(*size, plan.config.registries)
+def alive_nodes() -> dict[str, Any]:
+    """Return Ray's descriptions of the nodes that count as alive, by node id."""
+    nodes: Any = ray.nodes  # It has no types.
+    return {node["NodeID"]: node for node in nodes() if node["Alive"]}
 
 
-def create_group(plan: Plan, size: Size) -> PlacementGroup:
-    """Create the ensemble's first placement group, or return it if it exists."""
-    return _group(plan, plan.group_name, bundles_of(plan, size), plan.config.placement)
+def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
+    """Return the nodes that count as alive, by id. Members have lately not worked on those that ``failed``."""
+    draining = draining_nodes() | records.drained_nodes()
+    return {
+        node_id: Node(
+            node_id,
+            node["Labels"],
+            has_room=can_hold_members(node),
+            has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get("ray.io/accelerator-type")),
+            is_head=_HEAD in node["Resources"],
+            is_draining=node_id in draining,
+            has_failed=node_id in failed,
+        )
+        for node_id, node in alive_nodes().items()
+    }
 
 
-def create_group_for(plan: Plan, index: int, node: str = "", others: Collection[str] = ()) -> PlacementGroup:
-    """Create a group of one bundle for an index, or return it if it exists.
-
-    It is for an index that the first group has no bundle for, or for members whose data are on ``node``. Ray places it
-    on that node if it can, elsewhere if the node is lost, but never on the ``others``. Ray keeps the ``others`` as they
-    are named now, so after a second loss two such groups may meet on one node.
-    """
-    settings: dict[str, Any] = {}
-    if others:
-        settings["bundle_label_selector"] = [{"ray.io/node-id": f"!in({','.join(sorted(others))})"}]
-    if node:
-        settings.update(group_near(node))
-    return _group(plan, f"{plan.group_name}:{index}", 1, "STRICT_PACK", **settings)
+def on_head() -> dict[str, float]:
+    """Return the resources that take a task or actor to the head node, also to one that replaces it."""
+    return {_HEAD: 0.001} if any(_HEAD in node["Resources"] for node in alive_nodes().values()) else {}
 
 
-def groups_of(plan: Plan, indices: Iterable[int]) -> list[PlacementGroup]:
-    """Return the existing groups that were made for single indices."""
-    return existing(f"{plan.group_name}:{index}" for index in indices)
-
-
-def first_group_of(plan: Plan) -> list[PlacementGroup]:
-    """Return the ensemble's first group in a list, empty if there is none."""
-    return existing([plan.group_name])
+def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:
+    """Create a group that makes an autoscaler add ``count`` nodes for members. The caller removes it."""
+    others = {_NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
+    selectors = [others | config.label_selector] * count
+    made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
+    return made
 
 
 def all_groups_of(plan: Plan) -> list[PlacementGroup]:
@@ -97,24 +106,20 @@ def group_names(name: str) -> list[str]:
     return [group_name for group_name in names if group_name.startswith(f"concoord:{name}:")]
 
 
-def nodes_of(group: PlacementGroup) -> list[str]:
-    """Return the node ids of a placed group's bundles, in order."""
-    table: Any = ray.util.placement_group_table
-    return [node for _, node in sorted(table(group)["bundles_to_node_id"].items())]
-
-
 def can_hold_members(node: Mapping[str, Any]) -> bool:
     """Return whether a node (an entry of ``ray.nodes``) has memory for a bundle, in use or not."""
     return bool(node["Resources"].get("memory", 0.0) >= _BUNDLE_MEMORY_BYTES)
 
 
-def _group(plan: Plan, name: str, bundles: int, strategy: str, **settings: Any) -> PlacementGroup:
-    bundle = {"memory": float(_BUNDLE_MEMORY_BYTES)}
+def _group(name: str, node_id: str) -> PlacementGroup:
+    """Create a group of one bundle on a node, or return it if it exists."""
     found = existing([name])  # Asking first avoids an error in Ray's log.
     if found:
         return found[0]
     try:
-        made: PlacementGroup = placement_group([bundle] * bundles, strategy, name=name, lifetime="detached", **settings)
+        made: PlacementGroup = placement_group(
+            [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{_NODE_LABEL: node_id}]
+        )
     except ray.exceptions.RaySystemError:  # Another process was first.
         (made,) = existing([name])
     return made
@@ -170,12 +175,15 @@ _KILLED_WITHIN_S = 10.0
 #: Interval of checks whether the first view is decided, in case that nobody announces it.
 _VIEW_POLL_S = 0.5
 
+#: Interval of a registry's checks that there is a reconciler.
+_RECONCILER_POLL_S = 10.0
+
 
 class RayDiscovery:
     """Implement ``roles.directory.Discovery`` with GCS and named actors, in threads: the role's loop never blocks."""
 
     def __init__(self, boot: Boot) -> None:
-        self._plan = Plan(boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id)
+        self._plan = Plan.of(boot)
         #: Set when the first view is worth looking for at once.
         self.view_announced = asyncio.Event()
 
@@ -195,7 +203,9 @@ class RayDiscovery:
 
     async def registries(self) -> dict[int, tuple[Address, int]]:
         """See ``Discovery``."""
-        reports = await asyncio.gather(*map(self._describe, range(self._plan.config.registries)))
+        layout = await asyncio.to_thread(records.find_layout, self._plan)
+        indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
+        reports = await asyncio.gather(*map(self._describe, indices))
         return {r.member.index: (r.address, r.member.incarnation) for r in reports if r is not None}
 
     async def _describe(self, index: int) -> MemberReport | None:
@@ -272,6 +282,9 @@ class RoleActor:
         self._discovery = RayDiscovery(decoded)
         self._has_started = asyncio.Event()
         self._fault = ""
+        self._boot = decoded
+        if decoded.role is Role.REGISTRY:
+            self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded)))
         if not await self._start(decoded, place):
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, place))
 
@@ -335,6 +348,51 @@ class RoleActor:
         )
         await self._role.stop()
 
+    async def retire_data(self) -> None:
+        """Set aside this node's data of former members of this role, so that no restart finds them."""
+        boot = self._boot
+        run = await asyncio.to_thread(records.find_run, Plan.of(boot))
+        if run is None or run.layout is None:
+            return
+        indices = [index for role, index in run.layout.members(boot.config) if role is boot.role]
+        try:
+            await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
+        except StorageError as error:  # Nobody needs these data.
+            logger.warning("data of a former member of %r stay where they are: %s", boot.name, error)
+
+
+async def _keep_reconciler(plan: Plan) -> None:
+    """Create the reconciler again whenever Ray has given it up, as the reconciler does for the members."""
+    while True:
+        await asyncio.sleep(_RECONCILER_POLL_S)
+        try:
+            if await asyncio.to_thread(records.is_running, plan):
+                await asyncio.to_thread(create_reconciler, plan)
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.warning("cannot ask Ray for the reconciler of %r (%s); trying again", plan.name, error)
+
+
+class ReconcilerActor:
+    """The Ray actor around ``cluster.reconciler``. It has the members' environment, and passes that on."""
+
+    def __init__(self, boot: bytes) -> None:
+        self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
+        self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        self._reconciler = resolve_name("concoord_ray.cluster.reconciler:Reconciler")(plan)
+        threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
+
+    def wake(self) -> None:
+        """Look at the ensemble now."""
+        self._reconciler.woken.set()
+
+    def start_gateway(self, node_id: str) -> Any:
+        """See ``gateway_on``."""
+        return gateway_on(self._plan, node_id)
+
+    def versions_of(self, modules: list[str]) -> Any:
+        """See ``environment.versions_of``."""
+        return resolve_name("concoord_ray.cluster.environment:versions_of")(modules)
+
 
 class ReplicaActor(RoleActor):
     """The Ray actor around a replica."""
@@ -346,6 +404,10 @@ class ReplicaActor(RoleActor):
     async def seed(self, snapshot: bytes) -> None:
         """See ``ReplicaRole.seed``."""
         await (await self._replica()).seed(snapshot)
+
+    async def hand_over(self, index: int) -> bool:
+        """See ``ReplicaRole.hand_over``."""
+        return (await self._replica()).hand_over(index)
 
     async def _replica(self) -> ReplicaRole:
         await self._has_started.wait()
@@ -376,17 +438,119 @@ class GatewayActor(RoleActor):
 # Starting, finding and stopping the actors.
 
 
-def members_of(plan: Plan, size: Size) -> list[tuple[Role, int]]:
-    """Return every member that has a bundle: all but the gateways."""
-    counts = ((Role.ACCEPTOR, size.acceptors), (Role.REPLICA, size.replicas), (Role.REGISTRY, plan.config.registries))
-    return [(role, index) for role, count in counts for index in range(count)]
+def members_of(plan: Plan) -> list[tuple[Role, int]]:
+    """Return every member that the ensemble's record has: all but the gateways."""
+    return records.find_layout(plan).members(plan.config)
 
 
-def create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, bundle: int) -> None:
+def find_actor(actor_name: str) -> Any:
+    """Return the handle of an actor, None if there is none."""
+    try:
+        return ray.get_actor(actor_name, namespace=NAMESPACE)
+    except ValueError:
+        return None
+
+
+class _Group(NamedTuple):
+    """A placement group that should exist."""
+
+    name: str
+    node_id: str
+    members: list[tuple[Role, int]]
+
+
+def _groups_of(plan: Plan, layout: Layout) -> dict[int, _Group]:
+    """Return the groups of a layout by index. Clients need a registry, so one without a node joins other members."""
+    groups = {}
+    shelter = next(filter(None, layout.nodes.values()), "")
+    for index, node_id in layout.nodes.items():
+        members = [member for member in layout.members(plan.config) if member[1] == index]
+        name = f"{plan.group_name}:members:{index}"
+        if node_id:
+            groups[index] = _Group(f"{name}:{node_id}", node_id, members)
+        elif shelter and (Role.REGISTRY, index) in members and index in layout.newest:
+            groups[index] = _Group(f"{name}:{shelter}:registry", shelter, [(Role.REGISTRY, index)])
+    return groups
+
+
+def unplaced(plan: Plan, layout: Layout) -> set[int]:
+    """Return the indices whose groups wait for room on their nodes."""
+    table: Any = ray.util.placement_group_table
+    pending = {group["name"] for group in table().values() if group["state"] in ("PENDING", "RESCHEDULING")}
+    return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
+
+
+def realize(plan: Plan, layout: Layout) -> list[tuple[Role, int]] | None:
+    """Make Ray's groups and actors those of the layout; return the members that were started, None if it is old.
+
+    Safe to interrupt and to repeat. What is to be stopped is looked up before the layout is confirmed to be the
+    current one, so a slow caller stops nothing that a later layout has started.
+    """
+    groups, prefix = _groups_of(plan, layout), f"{plan.group_name}:members:"
+    running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
+    in_use = {name for name in names_in_use() if name.startswith(prefix)}
+    stale = existing(in_use - {group.name for group in groups.values()})
+    if records.find_layout(plan) != layout or not records.is_held_by(plan):
+        return None
+    kept = {member for group in groups.values() if group.name in in_use for member in group.members}
+    _stop(plan, layout, {member: actor for member, actor in running.items() if actor is not None}, kept)
+    for each in stale:
+        ray.util.remove_placement_group(each)
+    missing = {member for group in groups.values() for member in group.members} - (kept & running.keys())
+    placed = {index: _group(*groups[index][:2]) for index in {index for _, index in missing}}
+    # All others look for the registries, and replicas take longer to start than acceptors.
+    started = [member for member in reversed(layout.members(plan.config)) if member in missing]
+    for role, index in started:
+        _create_role(plan, role, index, placed[index])
+    return started
+
+
+def running_members(plan: Plan) -> list[tuple[Role, int]]:
+    """Return the acceptors, replicas and registries that have actors."""
+    named = (name.split(":")[-2:] for name in actor_names(plan))
+    return [(Role(role), int(index)) for role, index in named if role in (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)]
+
+
+def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
+    """Kill the actors that are not ``kept``.
+
+    Those that are no members any more leave first: a process that is ending still answers, and could be taken into a
+    view that it is missing from at once.
+    """
+    members = layout.members(plan.config)
+    if former := [actor for member, actor in running.items() if member not in members]:
+        wait([actor.stop.remote() for actor in former], CLOSE_TIMEOUT_S)
+        if plan.config.storage:
+            answering = describe(plan, list(running)).reports
+            for member, actor in running.items():  # One at a time, since they may share a disk.
+                if member in answering and member[0] is not Role.REGISTRY:
+                    wait([actor.retire_data.remote()], CLOSE_TIMEOUT_S)
+    for member, actor in running.items():
+        if member not in kept:
+            ray.kill(actor, no_restart=True)
+
+
+def wait(refs: list[Any], timeout_s: float) -> list[Any]:
+    """Wait for all of these calls; return those that have ended in time."""
+    return ray.wait(refs, num_returns=len(refs), timeout=timeout_s)[0] if refs else []
+
+
+def create_reconciler(plan: Plan) -> Any:
+    """Return the reconciler's actor; start it, in this process's environment, if there is none.
+
+    It runs on the head node, which is never scaled down, and without which Ray could place nothing anyway.
+    """
+    if (found := find_actor(plan.reconciler_name)) is not None:
+        return found
+    options = {**_options(plan.reconciler_name), "memory": None, "resources": on_head(), "max_task_retries": -1}
+    return _reconciler_actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
+
+
+def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup) -> None:
     """Start a member's actor in a bundle, unless it exists."""
     options = {
         **_options(plan.actor_name(role, index)),
-        "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=bundle),
+        "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=0),
     }
     actor = _replica_actor if role is Role.REPLICA else _role_actor
     with _without_advice():
@@ -395,34 +559,14 @@ def create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, bundl
 
 def announce_view(plan: Plan, members: Sequence[Key]) -> None:
     """Tell members that the first view is decided. One that misses this finds out by itself, a little later."""
-    _call_all(plan, members, "announce_view", DESCRIBE_TIMEOUT_S)
-
-
-def _call_all(plan: Plan, members: Sequence[Key], method: str, timeout_s: float) -> None:
-    """Call a method of those members that exist, and wait for them for a while."""
-    refs = []
-    for member in members:
-        with contextlib.suppress(ValueError):  # It is gone.
-            refs.append(getattr(ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE), method).remote())
-    if refs:
-        ray.wait(refs, num_returns=len(refs), timeout=timeout_s)
+    found = [find_actor(plan.actor_name(*member)) for member in members]
+    wait([actor.announce_view.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
 
 def kill(actor_name: str) -> None:
     """Kill an actor for good, if it exists."""
     with contextlib.suppress(ValueError):  # It is gone.
         ray.kill(ray.get_actor(actor_name, namespace=NAMESPACE), no_restart=True)
-
-
-def stop(plan: Plan, members: Sequence[Key]) -> None:
-    """Stop members for good, while the others go on.
-
-    They leave before they are killed: a process that is ending still answers, and could be taken into a view that it is
-    missing from at once.
-    """
-    _call_all(plan, members, "stop", CLOSE_TIMEOUT_S)
-    for member in members:
-        kill(plan.actor_name(*member))
 
 
 def send_log(plan: Plan, member: Key, receivers: Sequence[str], level: str) -> None:
@@ -523,3 +667,4 @@ _remote: Any = ray.remote  # Its types do not know concurrency groups.
 _role_actor = _remote(concurrency_groups={_STATUS: 1})(RoleActor)
 _replica_actor = _remote(concurrency_groups={_STATUS: 1})(ReplicaActor)
 _gateway_actor = _remote(concurrency_groups={_STATUS: 1})(GatewayActor)
+_reconciler_actor = _remote(ReconcilerActor)

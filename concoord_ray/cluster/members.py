@@ -1,91 +1,78 @@
-"""Start, resize and stop the members of an ensemble, and tell their state.
+"""Start, resize, drain and stop the members of an ensemble, and tell their state.
 
-Invariants of a resize:
-
-- The size record (``records.put_size``) names at least every member that the log may name. It grows before the log is
-  told, and shrinks when the new size is reached, or when the log certainly was not told and everything started for it
-  is gone. So a size that cannot be placed leaves nothing behind, and any other can follow.
-- Only members of the new size are started. An interrupted resize may have left an impossible size in the record, until
-  the end of the next resize.
-- One resize runs at a time: stopping a member that another has just started could cost that one its majority. The lock
-  is an actor name, which Ray gives only once; the actor ends with the process that made it.
+Once an ensemble runs, only its reconciler starts and stops members. A resize or a drain is a request in Ray's GCS,
+followed by a wait; it goes on if the process that asked for it dies.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import socket
 import time
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 import ray
-from ray.util.placement_group import PlacementGroup
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, environment, placement, records
 from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.cluster.placement import Layout, Observed, Request
 from concoord_ray.cluster.records import Phase, Plan
-from concoord_ray.cluster.restart import retire
-from concoord_ray.config import MAX_MEMBERS
-from concoord_ray.errors import CallTimeout, ConfigurationError, Overloaded, QuorumLost, SessionExpired
+from concoord_ray.config import MAX_MEMBERS, Config
+from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
-from concoord_ray.paxos.membership import Size, is_reached
+from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.roles.directory import MemberReport
-from concoord_ray.rsm.command import Resize
+from concoord_ray.rsm.command import Lookup
 from concoord_ray.rsm.snapshot import header as snapshot_header
 
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.1
-#: Interval of checks, while waiting for placement, that the ensemble is still to be started.
-_LOOK_S = 1.0
+#: The shortest start of a node's id that names it.
+_LEAST_ID = 4
+#: How long a start waits for room on a node, before it tries another.
+_ROOM_TIMEOUT_S = 10.0
 #: Timeout of a shutdown for the gateways, which first tell all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
 
-#: After these errors the command certainly is not in the log.
-_NOT_PROPOSED = (ConfigurationError, Overloaded, QuorumLost, SessionExpired)
 
-_remote: Any = ray.remote
+def missing_nodes(config: Config, size: Size) -> int:
+    """Return how many more nodes the cluster needs for an ensemble of this size."""
+    needed = max(*size, config.registries) if config.placement == "STRICT_SPREAD" else 1
+    return max(0, needed - sum(node.fits(config) for node in actors.find_nodes().values()))
 
 
-def start_members(plan: Plan, size: Size, nodes: Mapping[int, str], until_s: float) -> list[tuple[Role, int]]:
-    """Start every missing actor, each in a bundle of the first group or in a group of its own.
+def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
+    """Wait until the cluster has nodes for this size, and ask its autoscaler for them. Raises ConfigurationError."""
+    if count := missing_nodes(config, size):
+        request = actors.request_nodes(config, count, actors.alive_nodes())
+        try:
+            while missing_nodes(config, size):
+                if time.monotonic() > until_s:
+                    raise _unplaced(name, config)
+                time.sleep(_LOOK_AGAIN_S)
+        finally:
+            ray.util.remove_placement_group(request)
 
-    ``nodes`` says where indices are wanted, for example because their data are there. Then each index has a group of
-    its own: the first group could be bound to these nodes, but could not leave them when they are lost.
-    """
-    bundles: list[tuple[PlacementGroup, int]] = []
-    indices = range(actors.bundles_of(plan, size))
-    first = actors.first_group_of(plan)
-    if not first and not nodes and not actors.groups_of(plan, indices):
-        first = [actors.create_group(plan, size)]
-    used = dict(nodes)
-    for group in first:
-        _await_group(plan, group, until_s)
-        used.update(enumerate(actors.nodes_of(group)))
-        bundles += [(group, bundle) for bundle in range(group.bundle_count)]
-    is_apart = plan.config.placement == "STRICT_SPREAD"
-    for index in indices[len(bundles) :]:
-        others = {node for other, node in used.items() if other != index and is_apart}
-        wanted = nodes.get(index, "")
-        group = actors.create_group_for(plan, index, wanted, others)
-        _await_group(plan, group, until_s)
-        for node in actors.nodes_of(group):  # Empty if the group has lost its place again.
-            used[index] = node
-            if node != wanted and wanted:
-                text = "members %d of %r start on node %s, not where they are wanted: node %s is gone or has no room"
-                logger.warning(text, index, plan.name, node, wanted)
-        bundles.append((group, 0))
-    members = actors.members_of(plan, size)
-    # All others look for the registries, and replicas take longer to start than acceptors.
-    for role, index in reversed(members):
-        actors.create_role(plan, role, index, *bundles[index])
-    return members
+
+def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
+    """Give a node to every member that has none, or one that is ``full``; start the missing actors."""
+    old, nodes = records.find_layout(plan), actors.find_nodes(full)
+    waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
+    lost = {index for index, node in old.nodes.items() if node not in nodes}
+    records.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
+    layout = records.find_layout(plan)
+    if environment.is_inheritable(plan):
+        actors.realize(plan, layout)
+    else:
+        environment.reconciler_of(plan, until_s)
+    return layout
 
 
 def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
@@ -103,8 +90,9 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
     try:
         if plan.generation and not seed and run.view is None:
             _await_recovery(plan, until_s)
-        elif run.nodes or run.view is None:
-            _build(plan, until_s, run.nodes, seed)
+        else:
+            _build(plan, until_s, seed)
+        environment.reconciler_of(plan, until_s)
     except BaseException:
         if not records.is_held_by(plan):  # The process that stopped it may have missed what was started since.
             destroy(plan)
@@ -121,10 +109,9 @@ def _stopped(plan: Plan) -> ConfigurationError:
     )
 
 
-def _build(plan: Plan, until_s: float, nodes: Mapping[int, str], seed: bytes) -> None:
-    size = records.find_size(plan)
-    members = start_members(plan, size, nodes, until_s)
-    reports = _first_reports(plan, members, until_s)
+def _build(plan: Plan, until_s: float, seed: bytes) -> None:
+    reports = _first_reports(plan, until_s)
+    size, members = records.find_layout(plan).size, actors.members_of(plan)
     view = records.find_view(plan)
     first_slot = snapshot_header(seed).next_slot if seed else 0
     if view is None:
@@ -164,6 +151,7 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     at any time: only this run of the ensemble is touched.
     """
     records.mark_ending(plan)
+    actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
     for actor_name in actors.actor_names(plan):
@@ -171,7 +159,7 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
             actors.kill(actor_name)
     for group in actors.all_groups_of(plan):
         ray.util.remove_placement_group(group)
-    _wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     for actor_name in actors.actor_names(plan):
         actors.kill(actor_name)
     records.erase(plan, following)
@@ -198,45 +186,45 @@ def _announce_shutdown(plan: Plan) -> list[Any]:
 
     Gateways of lost nodes are not waited for.
     """
-    alive: Any = ray.nodes  # It has no types.
-    nodes = {node["NodeID"] for node in alive() if node["Alive"]}
+    nodes = actors.alive_nodes()
     leaving = {}
     for role, node in actors.gateways_of(plan):
         with contextlib.suppress(ValueError):  # Another process stops the ensemble too.
             gateway = ray.get_actor(plan.actor_name(role, node), namespace=records.NAMESPACE)
             if node in nodes:
                 leaving[gateway.leave.remote()] = gateway
-    return [leaving[ref] for ref in _wait(list(leaving), _LEAVE_TIMEOUT_S)]
+    return [leaving[ref] for ref in actors.wait(list(leaving), _LEAVE_TIMEOUT_S)]
 
 
-def _wait(refs: list[Any], timeout_s: float) -> list[Any]:
-    return ray.wait(refs, num_returns=len(refs), timeout=timeout_s)[0] if refs else []
-
-
-def _await_group(plan: Plan, group: PlacementGroup, until_s: float) -> None:
-    while not group.wait(min(_LOOK_S, max(0.1, until_s - time.monotonic()))):
-        if not records.is_held_by(plan):
-            raise _stopped(plan)
-        if time.monotonic() > until_s:
-            raise _unplaced(plan)
-
-
-def _unplaced(plan: Plan) -> ConfigurationError:
-    if plan.config.placement == "STRICT_SPREAD":
+def _unplaced(name: str, config: Config) -> ConfigurationError:
+    if config.placement == "STRICT_SPREAD":
         why = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
     else:
         why = "no node has memory left for them, in Ray's own account of it. 'ray status' shows who has how much."
+    conditions = [f"match label_selector={config.label_selector}"] if config.label_selector else []
+    conditions += [f"have the label {config.failure_domain!r} (failure_domain)"] if config.failure_domain else []
+    nodes = actors.find_nodes().values()
+    conditions += ["not be drained"] if any(node.is_draining for node in nodes) else []
+    if conditions:
+        fitting = sum(node.fits(config) for node in nodes)
+        why = f"nodes must {' and '.join(conditions)}; {fitting} of {len(nodes)} do" + (
+            f", and {why}" if fitting else "."
+        )
     return ConfigurationError(
-        f"Ray could not place all members of the ensemble {plan.name!r} with placement={plan.config.placement}: {why}"
+        f"Ray could not place all members of the ensemble {name!r} with placement={config.placement}: {why}"
     )
 
 
-def _first_reports(plan: Plan, members: list[tuple[Role, int]], until_s: float) -> dict[actors.Key, MemberReport]:
-    """Return every member's first report.
+def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]:
+    """Start the members, again if they fail to, and return the first report of each.
 
-    An ensemble that has a view starts without members that a broken disk keeps from starting; these keep trying.
+    An ensemble that has a view starts without members that have no node, or a broken disk; these join later.
     """
+    full: set[str] = set()
+    patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
     while True:
+        layout, is_new = start_members(plan, full, until_s), records.find_view(plan) is None
+        members = [member for member in layout.members(plan.config) if is_new or layout.nodes[member[1]]]
         reports, faults = actors.describe(plan, members)
         missing = [key for key in members if key not in reports]
         if not missing:
@@ -254,12 +242,28 @@ def _first_reports(plan: Plan, members: list[tuple[Role, int]], until_s: float) 
                 raise ConfigurationError(f"The ensemble {plan.name!r} cannot start for want of {names}: {reasons}")
             logger.warning("%r starts without %s: %s", plan.name, names, reasons)
             return reports
+        if time.monotonic() > patient_until_s:
+            full.update(layout.nodes[index] for index in actors.unplaced(plan, layout))
+            patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
         if time.monotonic() > until_s:
+            if actors.unplaced(plan, layout) or not all(layout.nodes.values()):
+                raise _unplaced(plan.name, plan.config)
             raise ConfigurationError(
                 f"{names} of the ensemble {plan.name!r} did not start in time. Ray's log of the actors (ray logs "
                 f"actor) says why; is concoord_ray installed on every node?"
             )
         time.sleep(_LOOK_AGAIN_S)
+
+
+def await_answer(client: Client, timeout_s: float) -> None:
+    """Wait until a leader with a majority answers a read. Raises QuorumLost."""
+    try:
+        client.call(Lookup(""), readonly=True, timeout_s=timeout_s)
+    except (NoSuchObject, SessionExpired):  # These are answers: no object has this name.
+        if client.is_gone:
+            raise
+    except CallTimeout as error:
+        raise QuorumLost(f"The ensemble {client.boot.name!r} does not answer. {error}") from error
 
 
 def resize(
@@ -276,20 +280,36 @@ def resize(
     if attachment.plan.ensemble != plan.ensemble:
         raise _shut_down(plan)
     plan = attachment.plan  # A later run may hold the name: start members of that one.
-    with _resize_lock(plan, until_s):
-        if not records.is_held_by(plan):
-            raise _shut_down(plan)
-        try:
-            slot, new = _propose_resize(plan, attachment.client, acceptors, replicas, node, until_s)
-            both = _extend_size_record(plan, new)
-            start_members(plan, new, {}, until_s)
-            _await_size(plan, new, slot, until_s)
-            _stop_surplus(plan, both, new)
-        except BaseException:
-            if not records.is_held_by(plan):  # The process that stopped it may have missed what was started since.
-                destroy(plan)
-            raise
+    size = _layout_to_resize(plan).size
+    if max(acceptors or 1, replicas or 1) > max(size):
+        await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
+    await_answer(attachment.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
+    is_recorded = False
+    while not is_recorded:
+        layout = _layout_to_resize(plan)
+        earlier = layout.request or Request()
+        request = Request(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
+        is_recorded = records.change_layout(plan, layout, msgspec.structs.replace(layout, request=request))
+    environment.reconciler_of(plan, until_s).wake.remote()
+    while _layout_to_resize(plan).is_resizing or _has_former_members(plan):
+        if time.monotonic() > until_s:
+            raise CallTimeout(
+                f"The ensemble {plan.name!r} is not of the new size yet; it goes on towards it. concoord.status() says "
+                f"who is missing."
+            )
+        time.sleep(_LOOK_AGAIN_S)
     return gather_status(plan)
+
+
+def _layout_to_resize(plan: Plan) -> Layout:
+    layout = records.find_layout(plan)
+    if not records.is_held_by(plan):
+        raise _shut_down(plan)
+    return layout
+
+
+def _has_former_members(plan: Plan) -> bool:
+    return not set(actors.running_members(plan)) <= set(actors.members_of(plan))
 
 
 def _shut_down(plan: Plan) -> ConfigurationError:
@@ -299,105 +319,51 @@ def _shut_down(plan: Plan) -> ConfigurationError:
     )
 
 
-@contextlib.contextmanager
-def _resize_lock(plan: Plan, until_s: float) -> Iterator[None]:
-    """Hold the lock that allows one resize of the ensemble at a time."""
-    claim = _claimed(plan, until_s)
-    try:
-        yield
-    finally:
-        ray.kill(claim)
+def find_node(text: str | None) -> str:
+    """Return the id of the live node with this id, start of an id, address or host name; for None, of this machine.
+
+    Raises ConfigurationError unless there is exactly one.
+    """
+    nodes = actors.alive_nodes()
+
+    def named(name: str) -> list[str]:
+        keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
+        return [node_id for node_id, node in nodes.items() if name in (node[key] for key in keys)]
+
+    if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
+        text, found = socket.gethostname(), named(socket.gethostname())
+        if len(found) > 1:
+            found = named(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+    else:
+        found = named(text) or [node_id for node_id in nodes if len(text) >= _LEAST_ID and node_id.startswith(text)]
+    if len(found) != 1:
+        listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in found or nodes)
+        what = "several nodes" if found else "no live node"
+        raise ConfigurationError(f"{text!r} names {what} of this Ray cluster. Give one of these ids: {listed}.")
+    return found[0]
 
 
-def _claimed(plan: Plan, until_s: float) -> Any:
-    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    options = {"name": plan.actor_name(Role.CLIENT, "resizing"), "namespace": records.NAMESPACE, "max_restarts": -1}
-    while True:
-        try:
-            return _lock_actor.options(**options, num_cpus=0, scheduling_strategy=here).remote()
-        except ValueError as error:  # Another process holds the lock.
+def drain(node_id: str, timeout_s: float) -> None:
+    """Have the members of all ensembles leave a node; return when it may go. Raises CallTimeout. Safe to repeat."""
+    until_s = time.monotonic() + timeout_s
+    for gone in records.drained_nodes() - actors.alive_nodes().keys():
+        records.mark_drained(gone, is_drained=False)
+    records.mark_drained(node_id, is_drained=True)
+    for plan in filter(None, map(records.find_plan, records.plan_names())):
+        while records.is_held_by(plan) and (why := _why_needed(plan, node_id)):
             if time.monotonic() > until_s:
                 raise CallTimeout(
-                    f"Somebody else has been resizing the ensemble {plan.name!r} all this time, so this resizing has "
-                    f"not begun. Try again when that one has ended."
-                ) from error
-        time.sleep(_LOOK_AGAIN_S)
+                    f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain goes on; to end it: "
+                    f"concoord drain --undo {node_id[:8]}"
+                )
+            time.sleep(2 * _LOOK_AGAIN_S)
 
 
-def _propose_resize(
-    plan: Plan, client: Client, acceptors: int | None, replicas: int | None, node: str, until_s: float
-) -> tuple[int, Size]:
-    """Start the new members, then put the resize into the log; return its slot, and the size that the log has then."""
-    there = records.find_size(plan)
-    wanted = Size(acceptors or 1, replicas or 1)
-    both = _extend_size_record(plan, wanted)
-    added = range(actors.bundles_of(plan, there), actors.bundles_of(plan, wanted))
-    try:
-        start_members(plan, wanted, dict.fromkeys(added, node) if node else {}, until_s)
-    except BaseException:
-        _roll_back(plan, both, there)
-        raise
-    try:
-        slot, *size = client.call(Resize(acceptors, replicas), timeout_s=max(0.1, until_s - time.monotonic()))
-    except _NOT_PROPOSED:
-        _roll_back(plan, both, there)
-        raise
-    return slot, Size(*size)
-
-
-def _extend_size_record(plan: Plan, size: Size) -> Size:
-    """Make the size record cover the members of ``size`` too; return what it says then."""
-    there = records.find_size(plan)
-    both = Size(*map(max, there, size))
-    if both != there:
-        records.put_size(plan, both)
-    return both
-
-
-def _roll_back(plan: Plan, both: Size, there: Size) -> None:
-    """Roll back a failed resize. Only log errors of this: the caller raises the reason of the failure."""
-    started = set(actors.members_of(plan, both)) - set(actors.members_of(plan, there))
-    try:
-        found = gather_status(plan)
-        if not any(m.in_view and (m.role, m.index) in started for m in (*found.acceptors, *found.replicas)):
-            _stop_surplus(plan, both, there)
-    except Exception:
-        logger.warning("what was started to resize %r is not all stopped; the next resizing does it", plan.name)
-        logger.info("why it is not stopped", exc_info=True)
-
-
-def _await_size(plan: Plan, new: Size, slot: int, until_s: float) -> None:
-    """Wait until no replica needs the surplus members any more."""
-    members = [member for member in actors.members_of(plan, new) if member[0] is Role.REPLICA]
-
-    def standings() -> list[tuple[View | None, int]]:
-        return [(report.view, report.durable_slot) for report in actors.describe(plan, members).reports.values()]
-
-    while not is_reached(new, slot, standings(), plan.config):
-        if time.monotonic() > until_s:
-            raise CallTimeout(
-                f"The ensemble {plan.name!r} is not of the new size yet; it goes on towards it. concoord.status() says "
-                f"who is missing."
-            )
-        time.sleep(_LOOK_AGAIN_S)
-
-
-def _stop_surplus(plan: Plan, both: Size, new: Size) -> None:
-    """Stop and forget the members that are in ``both`` and not in ``new``."""
-    surplus = sorted(set(actors.members_of(plan, both)) - set(actors.members_of(plan, new)))
-    reports = actors.describe(plan, surplus).reports
-    actors.stop(plan, surplus)
-    for group in actors.groups_of(plan, range(actors.bundles_of(plan, new), actors.bundles_of(plan, both))):
-        ray.util.remove_placement_group(group)
-    records.put_size(plan, new)
-    retire(plan, {member: reports[member].node_id for member in surplus if member in reports})
-
-
-class _LockActor:
-    """An actor that only holds a name, as a lock."""
-
-
-_lock_actor = _remote(_LockActor)
+def _why_needed(plan: Plan, node_id: str) -> str:
+    layout = records.find_layout(plan)
+    reports = actors.describe(plan, layout.members(plan.config)).reports
+    why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
+    return why or ("former members are being stopped" if _has_former_members(plan) else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +371,7 @@ class MemberStatus:
     """The state of one member. If it does not answer, all but role and index comes from the view, or is None."""
 
     role: str
+    #: It grows by 100 with each move to another node: replica 102 has replaced replica 2.
     index: int
     incarnation: int | None
     node_id: str | None
@@ -444,6 +411,17 @@ class EnsembleStatus:
     gateways: tuple[MemberStatus, ...]
     #: Number of acceptors in the view, None before the first view. More may run during a resize.
     voters: int | None = None
+    #: How many nodes may be lost now, at once and whichever they are, while calls go on and nothing is lost.
+    tolerates_node_failures: int = 0
+    #: The same for values of the label ``failure_domain``, such as zones; None without that setting.
+    tolerates_domain_failures: int | None = None
+    #: What keeps the ensemble from being at full strength, and as well spread as the cluster allows.
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the ensemble is healthy, at full strength, and as well spread as the cluster allows."""
+        return self.is_healthy and not self.warnings
 
     @property
     def has_quorum(self) -> bool:
@@ -466,7 +444,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     """Ask all members at once, and return what they report; wait about a second for those that do not answer."""
     found = actors.gateways_of(plan)
     nodes = [str(node) for _, node in found]
-    members = actors.members_of(plan, records.find_size(plan))
+    layout = records.find_layout(plan)
+    members = layout.members(plan.config)
     reports, faults = actors.describe(plan, [*members, *found])
     views = [report.view for key, report in reports.items() if key[0] is Role.REPLICA and report.view is not None]
     tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
@@ -491,6 +470,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     for node in nodes:
         report = reports.get((Role.GATEWAY, node))
         gateways.append(_member_status(Role.GATEWAY, actors.gateway_index(node), report, view, node))
+    seen = Observed(plan.config, layout, actors.find_nodes(), reports)
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,
@@ -501,6 +481,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         registries=of(Role.REGISTRY),
         gateways=tuple(gateways),
         voters=None if view is None else len(view.acceptors),
+        tolerates_node_failures=max(0, seen.tolerance().nodes),
+        tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
+        warnings=tuple(placement.warnings_of(seen)),
     )
 
 

@@ -27,7 +27,6 @@ from typing import Any, Protocol
 from weakref import ref
 
 import ray
-from ray.util.placement_group import placement_group
 
 from concoord_ray.errors import ConfigurationError
 
@@ -162,14 +161,13 @@ def cluster_address(address: str) -> str:
     return address if canonicalize is None else str(canonicalize(address))
 
 
-def group_near(node_id: str) -> dict[str, Any]:
-    """Return arguments of ``placement_group`` that prefer this node, and allow others while it is full or lost.
+def draining_nodes() -> set[str]:
+    """Return the ids of the nodes that Ray drains: after SIGTERM, ``ray drain-node``, or a notice of preemption.
 
-    Without it: only this node is allowed, so members whose node is lost are down until it is back.
+    Without it: none. Members leave a node in advance only after ``concoord drain``.
     """
-    if "_soft_target_node_id" in inspect.signature(placement_group).parameters:
-        return {"_soft_target_node_id": node_id}
-    return {"bundle_label_selector": [{"ray.io/node-id": node_id}]}
+    draining = _find("ray._private.state", "state.get_draining_nodes")
+    return set() if draining is None else set(draining())
 
 
 # ObjectRefs.

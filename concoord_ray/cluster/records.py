@@ -26,9 +26,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.ray_private import records
 from concoord_ray.config import Config
-from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.roles.directory import Boot
 
@@ -68,6 +68,13 @@ class Plan(msgspec.Struct, frozen=True):
     #: The ensembles with data on the disks that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
 
+    @classmethod
+    def of(cls, boot: Boot) -> Plan:
+        """Return the plan that a member was started by."""
+        return cls(
+            boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id, None, boot.replaced
+        )
+
     def boot(self, role: Role, index: int) -> Boot:
         """Return what a member's process is started with."""
         return Boot(
@@ -88,8 +95,13 @@ class Plan(msgspec.Struct, frozen=True):
         return f"{self.name}:{self.ensemble}:{self.run_id}:{role}:{index}"
 
     @property
+    def reconciler_name(self) -> str:
+        """The name of the reconciler's actor in Ray."""
+        return self.actor_name(Role.CLIENT, "reconciler")
+
+    @property
     def group_name(self) -> str:
-        """The name of the run's first placement group in Ray."""
+        """The prefix of the names of the run's placement groups."""
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
 
     def has_actor(self, actor_name: str) -> bool:
@@ -97,7 +109,7 @@ class Plan(msgspec.Struct, frozen=True):
         return actor_name.startswith(f"{self.name}:{self.ensemble}:{self.run_id}:")
 
     def has_group(self, group_name: str) -> bool:
-        """Return whether the name of a placement group, the first or an index's own, belongs to this run."""
+        """Return whether the name of a placement group belongs to this run."""
         return f"{group_name}:".startswith(f"{self.group_name}:")
 
 
@@ -114,13 +126,11 @@ class Run(msgspec.Struct, frozen=True):
 
     plan: Plan
     phase: Phase = Phase.STARTING
-    #: How many acceptors and replicas have actors, as after a resize; None if as many as the plan says.
-    size: Size | None = None
+    #: The members that have actors, and their nodes; None until they are first placed.
+    layout: Layout | None = None
     #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. A run that a recovery
     #: begins has no state before that, so only the process that has the state may decide it.
     view: View | None = None
-    #: The node that has the data of each index; empty unless the run was started from data.
-    nodes: dict[int, str] = {}
 
 
 class NameRecord(NamedTuple):
@@ -265,15 +275,33 @@ def propose_view(plan: Plan, view: View) -> View:
     return view if run is None or run.view is None else run.view
 
 
-def find_size(plan: Plan) -> Size:
-    """Return how many acceptors and replicas have actors."""
+def find_layout(plan: Plan) -> Layout:
+    """Return which members have actors, and on which nodes."""
     run = find_run(plan)
-    return Size(plan.config.acceptors, plan.config.replicas) if run is None or run.size is None else run.size
+    return Layout.first(plan.config) if run is None or run.layout is None else run.layout
 
 
-def put_size(plan: Plan, size: Size) -> None:
-    """Record how many acceptors and replicas have actors."""
-    _update(plan, lambda run: msgspec.structs.replace(run, size=size))
+def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
+    """Replace the layout if it is still ``old``; return whether it is ``new`` now."""
+
+    def change(run: Run) -> Run:
+        return msgspec.structs.replace(run, layout=new) if (run.layout or Layout.first(plan.config)) == old else run
+
+    run = _update(plan, change)
+    return run is not None and run.layout == new
+
+
+def drained_nodes() -> set[str]:
+    """Return the ids of the nodes that the members of all ensembles are to leave."""
+    return {key.removeprefix("drain:") for key in records().keys("drain:")}
+
+
+def mark_drained(node_id: str, *, is_drained: bool) -> None:
+    """Add a node to ``drained_nodes``, or remove it."""
+    if is_drained:
+        records().put(f"drain:{node_id}", b"1", overwrite=False)
+    else:
+        records().delete(f"drain:{node_id}")
 
 
 def plan_names() -> list[str]:

@@ -7,8 +7,8 @@ an ensemble that started without the data of a majority would wait for them sile
 A node that does not answer may have data: no new ensemble begins before it answers, or Ray declares it dead. After a
 restart of Ray's GCS, all earlier nodes count as alive for a while.
 
-A GCS that remembers the ensemble restarts its actors too, but on any nodes. Away from their data, acceptors have no
-votes: ``is_displaced`` says when only a start from the data helps.
+If GCS remembers the ensemble, the reconciler restarts the members of lost nodes on any others. Away from their data,
+acceptors have no votes: ``find_homes`` says where they have to go if that leaves the ensemble without a leader.
 
 The plan (``put_together``):
 
@@ -42,15 +42,16 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.actors import can_hold_members
+from concoord_ray.cluster.actors import alive_nodes, can_hold_members
+from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError
+from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Member, Role, View
+from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.roles.apply import EXECUTING
-from concoord_ray.roles.directory import Boot, MemberReport
-from concoord_ray.storage.durable import Manifest, Votes, read_votes, set_aside
+from concoord_ray.roles.directory import MemberReport
+from concoord_ray.storage.durable import Manifest, Votes, read_votes
 from concoord_ray.storage.files import (
     directory_of,
     is_locked,
@@ -71,8 +72,8 @@ _IN_USE_PATIENCE_S = 10.0
 _LOOK_AGAIN_S = 0.5
 #: How long a node may take to check snapshots, enough for some gigabytes; unchecked ones count as whole.
 _READING_PATIENCE_S = 20.0
-#: How long a killed process may take to end.
-_ENDING_PATIENCE_S = 10.0
+#: How long the reconciler waits for a scan; it asks again later.
+_REPAIR_TIMEOUT_S = 15.0
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
 #: The slot of the newest snapshot of a replica that has none.
 NO_SNAPSHOT = -1
@@ -128,7 +129,7 @@ class DiskScan(NamedTuple):
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
-def find_data(storage: str, name: str, until_s: float, *, must_exist: bool = False) -> Run | None:
+def find_data(storage: str, name: str, until_s: float) -> Run | None:
     """Return the run that goes on from the nodes' data of ``name``; None if there are none, or others have begun one.
 
     Raises ConfigurationError:
@@ -136,13 +137,12 @@ def find_data(storage: str, name: str, until_s: float, *, must_exist: bool = Fal
     - if there are two ensembles, and neither was recovered from the other;
     - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
       more;
-    - if no data are found until ``until_s`` but may exist: a node does not answer, or the caller knows that they
-      ``must_exist``.
+    - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
     """
     patient_until_s = min(until_s, time.monotonic() + _IN_USE_PATIENCE_S)
     told: set[str] = set()
     seen = checked = DiskScan([], {})
-    newest = 0 if must_exist else -1  # The highest generation that any scan has found.
+    newest = -1  # The highest generation that any scan has found.
     while records.find_plan(name) is None:
         found = _ask_nodes(storage, name)
         run, lack = judge(storage, name, found.finds)
@@ -230,14 +230,14 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     size, nodes, missing = put_together(manifest, [(node, kept) for node, kept in finds if kept.ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
-    return Run(plan, size=size, view=manifest.view, nodes=nodes), lack or missing
+    return Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view), lack or missing
 
 
 class RestartPlan(NamedTuple):
     """The size of an ensemble to start, and the nodes of its members."""
 
     size: Size
-    #: By index.
+    #: By index; empty for members of which no node has data.
     nodes: dict[int, str]
     #: What is missing for the ensemble to go on; empty if nothing is.
     lack: str
@@ -261,7 +261,8 @@ def put_together(manifest: Manifest, finds: Finds) -> RestartPlan:
     acceptors = {index for kept in there.values() for index in kept.acceptors}
     acceptors.update(member.index for view in _needed(views, there, nodes) or views[-1:] for member in view.acceptors)
     replicas = {*views[-1].replicas, *(index for kept in there.values() for index in kept.replicas)}
-    return RestartPlan(Size(max(acceptors) + 1, max(replicas) + 1), nodes, lack)
+    size = Size(max(map(position_of, acceptors)) + 1, max(map(position_of, replicas)) + 1)
+    return RestartPlan(size, dict.fromkeys(sorted(acceptors | replicas), "") | nodes, lack)
 
 
 def is_complete(kept: Collection[NodeData]) -> bool:
@@ -308,7 +309,7 @@ def _best_node(index: int, newest: View, there: Mapping[str, NodeData]) -> str:
             else:
                 worth[node] = (epoch, votes.commit, slot)
     nodes = [node for node in worth if worth[node] == max(worth.values())]
-    return nodes[index % len(nodes)]
+    return nodes[position_of(index) % len(nodes)]
 
 
 def _epoch_of(index: int, votes: Votes, newest: View) -> int:
@@ -358,34 +359,53 @@ def _listed(indices: Iterable[int]) -> str:
     return ", ".join(map(str, indices))
 
 
-def is_displaced(plan: Plan) -> bool:
-    """Return whether an ensemble without a leader would have one if its members ran on the nodes with their data."""
-    members = actors.members_of(plan, records.find_size(plan))
-    reports = actors.describe(plan, members).reports.values()
-    finds = _ask_nodes(plan.config.storage, plan.name).finds
-    return _is_displaced(reports, [kept for _, kept in finds if kept.ensemble == plan.ensemble])
+def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
+    """Return, by index, the nodes with data that an ensemble without a leader needs, and that no member has open."""
+    finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S).finds
+    reports = actors.describe(plan, layout.members(plan.config)).reports.values()
+    if any(report.is_leader for report in reports):
+        return {}
+    return homes_of(layout.nodes, reports, {node: kept for node, kept in finds if kept.ensemble == plan.ensemble})
 
 
-def _is_displaced(reports: Collection[MemberReport], kept: Collection[NodeData]) -> bool:
-    # A scan reads only directories that no process has open.
-    idle = {
-        Member(Role.ACCEPTOR, index, votes.incarnation): votes
-        for each in kept
-        for index, votes in each.acceptors.items()
-        if votes is not None
-    }
-    views = [report.view for report in reports if report.view is not None]
-    views += [view for votes in idle.values() for view in votes.joined]
-    if not views:
-        return False
-    view = max(views, key=lambda view: view.epoch)
-    voting = {report.member for report in reports}.intersection(view.acceptors)
-    if len(voting.union(idle.keys() & {*view.acceptors})) < view.quorum:
-        return False
-    applied = [report.applied_slot for report in reports if report.member.role is Role.REPLICA]
-    saved = max((slot for each in kept for slot in each.replicas.values()), default=NO_SNAPSHOT)
-    is_state_elsewhere = len(applied) >= len(view.replicas) and saved > max(applied)
-    return len(voting) < view.quorum or is_state_elsewhere
+def homes_of(
+    nodes: Mapping[int, str], reports: Collection[MemberReport], there: Mapping[str, NodeData]
+) -> dict[int, str]:
+    """See ``find_homes``. ``nodes`` says where each index is now; a scan shows only data that are not open."""
+    replicas = [report for report in reports if report.member.role is Role.REPLICA]
+    reached = max((max(report.applied_slot, report.durable_slot) for report in replicas), default=0)
+    saved = [
+        (slot, node == nodes[index], index, node)
+        for node, kept in there.items()
+        for index, slot in kept.replicas.items()
+        if index in nodes and slot > reached
+    ]
+    views = {report.view for report in reports if report.view is not None}
+    views.update(view for votes in _all_votes(there.values()) for view in votes.joined)
+    begin = max(saved)[0] if saved else reached
+    first = max((view.epoch for view in views if view.first_slot <= begin), default=0)
+    needed = [view for view in views if view.epoch >= first]
+    named = {member for view in needed for member in view.acceptors}
+    voting = {report.member for report in reports} & named
+
+    def has_majorities(without: int | None) -> bool:
+        return all(sum(a in voting and a.index != without for a in view.acceptors) >= view.quorum for view in needed)
+
+    if has_majorities(None):
+        silent = {index for view in needed for index in view.replicas} - {report.member.index for report in replicas}
+        all_said = not any(nodes.get(index) for index in silent)  # Otherwise one of these may have the state.
+        useful = sorted(each for each in saved if all_said and has_majorities(each[2]))
+        homes = {index: node for _, _, index, node in useful[-1:]}
+    else:
+        absent = nodes.keys() - {member.index for member in voting}
+        copies = [
+            (votes.epoch, votes.commit, node == nodes[index], index, node)
+            for node, kept in there.items()
+            for index, votes in kept.acceptors.items()
+            if index in absent and votes is not None and Member(Role.ACCEPTOR, index, votes.incarnation) in named
+        ]
+        homes = {index: node for _, _, _, index, node in sorted(copies)}
+    return {index: node for index, node in homes.items() if node != nodes[index]}
 
 
 def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
@@ -405,40 +425,16 @@ def next_generation(known: Iterable[int], wall_s: float) -> int:
     return max(int(wall_s), *(each + 1 for each in known))
 
 
-def retire(plan: Plan, members: Mapping[tuple[Role, int], str]) -> None:
-    """Set aside the data of removed members, so that no restart finds them. ``members`` maps them to their nodes.
-
-    Nobody needs the data, so a failure is only logged.
-    """
-    if not plan.config.storage:
-        return
-    refs = [
-        _on(node, _retiring).remote(msgspec.msgpack.encode(plan.boot(role, index)))
-        for (role, index), node in members.items()
-    ]
-    for ref in refs:
-        try:
-            ray.get(ref, timeout=_ENDING_PATIENCE_S + _SCAN_TIMEOUT_S)
-        except (ray.exceptions.RayError, StorageError) as error:
-            logger.warning("data of a member that was left out of %r stay where they are: %s", plan.name, error)
-
-
 def count_nodes() -> int:
     """Return how many nodes answer."""
-    asked = {_on(node, _here).remote(): node for node in _alive()}
+    asked = {_on(node, _here).remote(): node for node in alive_nodes()}
     return len(asked) - len(_answers(asked)[1])
 
 
-def _alive() -> dict[str, Any]:
-    """Return Ray's descriptions of the nodes that count as alive, by node id."""
-    nodes: Any = ray.nodes  # It has no types.
-    return {node["NodeID"]: node for node in nodes() if node["Alive"]}
-
-
-def _ask_nodes(storage: str, name: str, patience_s: float = 0.0) -> DiskScan:
-    alive = _alive()
+def _ask_nodes(storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None) -> DiskScan:
+    alive = alive_nodes()
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
-    answers, silent = _answers(asked)
+    answers, silent = _answers(asked, timeout_s)
     found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
     finds = [(node, kept) for node in sorted(found) for kept in found[node]]
     able = {node for node in alive if can_hold_members(alive[node])}
@@ -463,11 +459,13 @@ def usable(finds: Finds, able: Collection[str]) -> Finds:
     return first + [(node, kept) for node, kept in finds if node not in able and kept not in held]
 
 
-def _answers(asked: Mapping[Any, str]) -> tuple[list[tuple[Any, bytes]], dict[str, str]]:
+def _answers(
+    asked: Mapping[Any, str], timeout_s: float | None = None
+) -> tuple[list[tuple[Any, bytes]], dict[str, str]]:
     """Return the answers of the nodes, and the reasons of nodes that may have data but gave none."""
     if not asked:
         return [], {}
-    ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=_SCAN_TIMEOUT_S)
+    ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=timeout_s or _SCAN_TIMEOUT_S)
     answers, silent = [], {asked[ref]: "does not answer" for ref in late}
     for ref in ready:
         try:
@@ -583,20 +581,6 @@ def _answer() -> bytes:
     return b""
 
 
-def _retire(boot: bytes) -> None:
-    """Set a member's directories aside, once its process has ended."""
-    until_s = time.monotonic() + _ENDING_PATIENCE_S
-    for _, directory in places_of(msgspec.msgpack.decode(boot, type=Boot).data_directory()):
-        while directory.is_dir():
-            try:
-                set_aside(directory, "retired")
-            except StorageBusy:
-                if time.monotonic() >= until_s:
-                    raise
-                time.sleep(_LOOK_AGAIN_S)
-
-
 _remote: Any = ray.remote
 _scan = _remote(num_cpus=0)(_scanned)
 _here = _remote(num_cpus=0)(_answer)
-_retiring = _remote(num_cpus=0)(_retire)

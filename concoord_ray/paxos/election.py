@@ -25,7 +25,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.paxos.leader import LATE_S, Leader
 from concoord_ray.paxos.log import Truncation
-from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, Thrift, View
+from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, Thrift, View, position_of
 
 #: The nonce of pings that belong to no round.
 _NO_ROUND = -1
@@ -164,10 +164,10 @@ class Election:
         self.deadline_s = now_s + self._timeout_s * (1 + self._rng.random())
 
     def schedule_candidacy(self, now_s: float, replicas: int, behind: int) -> None:
-        """Become a candidate soon, in order of index, beginning with the one after ``behind``."""
+        """Become a candidate soon, in order of position, beginning with the one after ``behind``."""
         self.leader = None
         self._is_in_line = True
-        places = (self._me.index - behind - 1) % replicas
+        places = (position_of(self._me.index) - behind - 1) % replicas
         self.deadline_s = now_s + places * self._line_step_s * (1 + self._rng.random())
 
     def become_candidate(self, now_s: float) -> None:

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import math
+from collections import deque
 from typing import NamedTuple
 
 from concoord_ray.config import Config
@@ -204,6 +205,8 @@ class LogRepair:
 
 #: Election timeouts for which a replica may be behind without progress, or silent if the directory does not name it.
 _STALLED_ELECTIONS = 10
+#: A replica has caught up if it is no more than so many heartbeats behind the leader.
+_CAUGHT_UP_HEARTBEATS = 3
 #: The value of ``keep_from`` if no slot of the log is needed.
 NEVER = 1 << 62
 #: With storage, how many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
@@ -242,6 +245,8 @@ class Truncation:
         #: By index: the slot that the replica had applied, and for how many heartbeats it has been behind without
         #: progress.
         self._stalled: dict[int, tuple[int, int]] = {}
+        #: What was applied here at each of the last heartbeats.
+        self._applied_lately: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
         # Well below the limit: a full log takes no commands, so it would never grow enough to be truncated.
         self._worth_bytes = min(_TRUNCATE_LOG_BYTES, config.max_log_bytes // 4)
         self._patience_heartbeats = math.ceil(config.election_timeout_s / config.heartbeat_interval_s)
@@ -275,6 +280,13 @@ class Truncation:
         """Begin a leadership: no heartbeat has been sent yet."""
         self._unanswered.clear()
         self._stalled.clear()
+        self._applied_lately.clear()
+
+    def has_caught_up(self, index: int, view: View) -> bool:
+        """Return whether the replica at an index is in this epoch, and has applied what the leader had a moment ago."""
+        progress = self.progress_of(index)
+        needed = max(self.below, view.first_slot, min(self._applied_lately, default=self.applied_slot))
+        return progress is not None and progress.epoch == view.epoch and progress.applied_slot >= needed
 
     def is_away(self, index: int) -> bool:
         """Return whether the replica at an index has left heartbeats unanswered for an election timeout."""
@@ -294,6 +306,7 @@ class Truncation:
 
     def decide(self, view: View, learner: Learner) -> None:
         """Count unanswered heartbeats, and raise ``below`` if that drops enough. For leaders, before each heartbeat."""
+        self._applied_lately.append(self.applied_slot)
         for index in {*view.replicas, *(replica.index for replica in self.progress)} - {self._index}:
             weight = 1.0 if index in self._asked else 1 / _STALLED_ELECTIONS
             self._unanswered[index] = self._unanswered.get(index, 0.0) + weight

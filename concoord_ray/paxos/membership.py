@@ -9,6 +9,9 @@ present acceptors has accepted its stop-sign.
   is taken in again when it has caught up.
 - A replica that answers but has long made no progress is left out in the same way, if there is another one besides the
   leader. Otherwise it would hold up truncation for everybody.
+- A member is replaced by its successor, the one with a higher index at its position, as soon as that one answers and,
+  if it is a replica, has caught up. This is how members move between nodes. It is never undone, so a member that was
+  replaced can be stopped.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES, Truncation, is_long
-from concoord_ray.paxos.messages import Member, View
+from concoord_ray.paxos.messages import Member, View, position_of
 
 #: An acceptor counts as alive if it has answered within so many heartbeats.
 _ALIVE_HEARTBEATS = 5
@@ -49,9 +52,9 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     view = next(iter(views), None)
     if len(standings) != size.replicas or len(views) != 1 or view is None or view.first_slot <= resized_slot:
         return False
-    if Size(len(view.acceptors), len(view.replicas)) != size or max(view.replicas) >= size.replicas:
+    if Size(len(view.acceptors), len(view.replicas)) != size or max(map(position_of, view.replicas)) >= size.replicas:
         return False
-    if any(acceptor.index >= size.acceptors for acceptor in view.acceptors):
+    if any(position_of(acceptor.index) >= size.acceptors for acceptor in view.acceptors):
         return False
     saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
     return not config.storage or saved >= min(COPIES, size.replicas)
@@ -118,12 +121,16 @@ class Membership:
         """Return the acceptors and replicas that the view should have."""
         self._forget(view)
         alive_since_s = now_s - _ALIVE_HEARTBEATS * self._config.heartbeat_interval_s
-        named = {member.index: member for member in view.acceptors}
+        named = {position_of(member.index): member for member in view.acceptors}
+        newest = {
+            position_of(index): member
+            for index, member in sorted(self._reported.items())
+            if self._answers(member, alive_since_s)
+        }
         acceptors: list[Member] = []
-        for index in range(self.size.acceptors):
-            member, other = named.get(index), self._reported.get(index)
-            is_silent = member is None or not self._heard_since(member, now_s - _REPLACE_AFTER_S)
-            if is_silent and other is not None and self._answers(other, alive_since_s):
+        for position in range(self.size.acceptors):
+            member, other = named.get(position), newest.get(position)
+            if member is None or (other is not None and self._replaces(other, member, now_s)):
                 member = other
             if member is not None:
                 acceptors.append(member)
@@ -131,10 +138,24 @@ class Membership:
         voting = tuple(acceptors) if 2 * answering > len(acceptors) else view.acceptors
         return voting, self._wanted_replicas(view, truncation, log_bytes)
 
+    def _replaces(self, other: Member, member: Member, now_s: float) -> bool:
+        if other.index == member.index:
+            return not self._heard_since(member, now_s - _REPLACE_AFTER_S)
+        return other.index > member.index
+
+    def _replica_for(self, position: int, view: View, truncation: Truncation) -> int:
+        """Return the index of the replica that should have a position."""
+        held = view.replica_at(position)
+        there = [replica.index for replica in truncation.progress if position_of(replica.index) == position]
+        if held is None:
+            return max(there, default=position)
+        return max([held, *(index for index in there if truncation.has_caught_up(index, view))])
+
     def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
         """Return the replicas that the view should have, of which at least one is present."""
         wanted = []
-        for index in range(self.size.replicas):
+        for position in range(self.size.replicas):
+            index = self._replica_for(position, view, truncation)
             if index == self._index or index in view.replicas:
                 keep = index == self._index or not (truncation.is_away(index) and is_long(log_bytes, self._config))
             else:

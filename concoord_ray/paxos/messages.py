@@ -32,6 +32,15 @@ class Role(str, Enum):
         return self.value
 
 
+#: A member that moves to another node is replaced by a successor, whose index is higher by this much.
+SUCCESSOR_STEP = 100
+
+
+def position_of(index: int) -> int:
+    """Return the position that a member shares with its successors: acceptors 2, 102 and 202 have position 2."""
+    return index % SUCCESSOR_STEP
+
+
 class Member(NamedTuple):
     """One incarnation of a role at an index. ``incarnation`` is a random number.
 
@@ -70,6 +79,10 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     def has(self, member: Member) -> bool:
         """Whether a member takes part."""
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
+
+    def replica_at(self, position: int) -> int | None:
+        """Return the index of the replica at a position, None if the view has none there."""
+        return next((index for index in self.replicas if position_of(index) == position), None)
 
 
 class Thrift(msgspec.Struct, frozen=True):
@@ -275,6 +288,13 @@ class Following(_Message, frozen=True, array_like=True, tag=18):
     ballot: Ballot
 
 
+class TakeOver(_Message, frozen=True, array_like=True, tag=39):
+    """Leader to one replica: I have stopped leading with ``ballot``; become a candidate now (Raft's TimeoutNow)."""
+
+    epoch: int
+    ballot: Ballot
+
+
 class CatchUp(_Message, frozen=True, array_like=True, tag=9):
     """Replica to replica: send me the decisions from ``from_slot`` on."""
 
@@ -320,7 +340,7 @@ class NewerView(_Message, frozen=True, array_like=True, tag=10):
 
 AcceptorRequest = Union[P1a, P2a, Ping]
 ReplicaMessage = Union[
-    P1b, P2b, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, NewerView,
+    P1b, P2b, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver, NewerView,
     SnapshotPull, SnapshotChunk, SnapshotComing,
 ]  # fmt: skip
 Message = Union[AcceptorRequest, ReplicaMessage]

@@ -42,9 +42,11 @@ from concoord_ray.paxos.messages import (
     Progress,
     Role,
     Send,
+    TakeOver,
     Thrift,
     View,
     following_view,
+    position_of,
     stop_sign,
 )
 
@@ -124,25 +126,30 @@ class EpochSync:
         """
         if self._truncation.applied_slot < view.first_slot:
             return False
-        if now_s - self._held_at_s < self._config.election_timeout_s and self._awaits_word():
+        if now_s - self._held_at_s < self._config.election_timeout_s and self._awaits_word(view):
             return False
         is_patient = now_s - self._began_at_s < _PATIENCE_ELECTIONS * self._config.election_timeout_s
         if is_patient and any(progress.epoch < view.epoch for progress in self._truncation.progress.values()):
             return False
         return not self._config.storage or self._truncation.durable_below(view) >= view.first_slot
 
-    def _awaits_word(self) -> bool:
+    def _awaited(self, view: View) -> set[Member]:
+        """Return the connected replicas, except successors: calls must not wait while these fetch a snapshot."""
+        held = {position_of(index): index for index in view.replicas}
+        return {each for each in self._linked if each.index <= held.get(position_of(each.index), each.index)}
+
+    def _awaits_word(self, view: View) -> bool:
         """Return whether a connected replica has reported nothing yet, and is not known to be silent."""
         known = self._truncation.progress.keys() | self._silent
-        return not self._linked.keys() <= known
+        return not self._awaited(view) <= known
 
     def _has_entered(self, view: View, now_s: float) -> bool:
         told_at_s = self._truncation.told_at_s
         lately_s = now_s - _SILENT_HEARTBEATS * self._config.heartbeat_interval_s
-        return not self._awaits_word() and not any(
+        return not self._awaits_word(view) and not any(
             progress.epoch < view.epoch and told_at_s[replica] >= lately_s
             for replica, progress in self._truncation.progress.items()
-            if replica in self._linked
+            if replica in self._awaited(view)
         )
 
 
@@ -242,6 +249,16 @@ class Replica:
         """Stop leading, and let another replica lead."""
         self._step_down(None, self.leader.ballot, now_s)
 
+    def hand_over(self, index: int, now_s: float) -> bool:
+        """Let another replica lead at once. Return False, and lead on, unless it is in the view and has caught up."""
+        to = tuple(peer for peer in self.peers if peer.index == index and index in self.view.replicas)
+        if not (to and self.leader.may_propose and self.truncation.has_caught_up(index, self.view)):
+            return False
+        self._log_repair.tell_gathered(self.peers, self.view.epoch)
+        self.outputs.send.append(Send(to, TakeOver(self.view.epoch, self.leader.ballot)))
+        self.abdicate(now_s)
+        return True
+
     def confirm(self, now_s: float) -> int:
         """Begin a confirmation round and return its nonce. It confirms reads that arrived before this call."""
         return self._quorum_check.begin(self.view, now_s, self._read_thrift).nonce
@@ -270,6 +287,13 @@ class Replica:
         elif type(message) is Progress and source in self.peers:  # Not an earlier incarnation.
             self.truncation.progressed(source, message, now_s)
             self._epoch_sync.let_go(self.leader, now_s)
+        else:
+            self._receive_rare(source, message, now_s)
+
+    def _receive_rare(self, source: Member, message: Message, now_s: float) -> None:
+        if type(message) is TakeOver:
+            if (message.epoch, message.ballot) == (self.view.epoch, self.election.leader_ballot):
+                self.election.schedule_candidacy(now_s, 1, behind=-1)
         elif type(message) is CatchUp:
             self._receive_catch_up(source, message, now_s)
         elif type(message) is Following:
@@ -301,7 +325,7 @@ class Replica:
             self._quorum_check.ask_spared()
         self._log_repair.forget()
         if member == self.election.leader:
-            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=member.index)
+            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(member.index))
 
     def tick(self, now_s: float) -> None:
         """Step with the passing of time; call it at least every tenth of a heartbeat interval."""
@@ -470,7 +494,7 @@ class Replica:
         if was_leading and self.me.index in view.replicas:
             self._scout(now_s)
         elif (leader := self.election.leader) is not None and leader.index not in view.replicas:
-            self.election.schedule_candidacy(now_s, len(view.replicas), behind=leader.index)
+            self.election.schedule_candidacy(now_s, len(view.replicas), behind=position_of(leader.index))
 
     # Learning.
 

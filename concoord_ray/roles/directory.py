@@ -19,7 +19,7 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Member, Role, View
+from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.storage.files import directory_of
 
 
@@ -147,7 +147,7 @@ class DirectoryCache:
     all registries are away, nobody is forgotten.
 
     **Never forgotten** are members that are connected to us; members that the newest view names (acceptors by
-    incarnation, replicas by index); and registries, whose number is fixed and by which a forked child finds the rest. A
+    incarnation, replicas by index); and the newest registry of each position, by which a forked child finds the rest. A
     member that was forgotten wrongly returns as soon as a registry names it.
     """
 
@@ -183,14 +183,16 @@ class DirectoryCache:
         self.directory = directory
 
     def _without_the_forgotten(self, directory: Directory, now_s: float) -> Directory:
-        view = directory.newest_view()
         kept = [
             report
             for report in directory.members
-            if now_s - self._known_at_s[report.member] < self._forget_after_s or _is_needed(report.member, view)
+            if now_s - self._known_at_s[report.member] < self._forget_after_s or _is_needed(report.member, directory)
         ]
         return directory if len(kept) == len(directory.members) else Directory(tuple(kept))
 
 
-def _is_needed(member: Member, view: View | None) -> bool:
-    return member.role is Role.REGISTRY or (view is not None and view.has(member))
+def _is_needed(member: Member, directory: Directory) -> bool:
+    if member.role is Role.REGISTRY:
+        return member.index == max(i for i in directory.registries() if position_of(i) == position_of(member.index))
+    view = directory.newest_view()
+    return view is not None and view.has(member)

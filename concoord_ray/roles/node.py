@@ -22,7 +22,7 @@ from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
-from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send
+from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, position_of
 from concoord_ray.roles.directory import (
     AskDirectory,
     Boot,
@@ -232,11 +232,12 @@ class Node:
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
-        known = {member.index: address for member, address in self.links.targets(Role.REGISTRY).items()}
+        known = {position_of(member.index): address for member, address in self.links.targets(Role.REGISTRY).items()}
+        connected = set(map(position_of, self._registries))
         texts = []
         for index in range(self.boot.config.registries):
             place = f"at {known[index]}" if index in known else "of which Ray could not say where it is"
-            answers = "answers, and knows of none" if index in self._registries else "does not answer"
+            answers = "answers, and knows of none" if index in connected else "does not answer"
             texts.append(f"registry {index}, {place}, {answers}")
         return "; ".join(texts)
 
@@ -335,7 +336,7 @@ class Node:
             silent_since_s = began_s - SILENT_AFTER_S
             heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
-            if set(range(self.boot.config.registries)) - own - heard:
+            if set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
                 await self._look_for_registries(own)
                 if self._place is None:
                     self._ask_replicas()
@@ -355,7 +356,10 @@ class Node:
             logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
             return
         known = self.links.targets(Role.REGISTRY).items()
-        targets = [Target(member, address) for member, address in known if member.index not in found]
+        newest = {position_of(index): index for index in sorted(found)}
+        targets = [
+            Target(each, address) for each, address in known if each.index > newest.get(position_of(each.index), -1)
+        ]
         for index, (address, incarnation) in found.items():
             if index not in own:
                 targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))

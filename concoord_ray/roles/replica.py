@@ -116,6 +116,12 @@ class ReplicaRole:
         if self._snapshot_store is not None:
             await self._snapshot_store.begin_with(snapshot)
 
+    def hand_over(self, index: int) -> bool:
+        """See ``Replica.hand_over``."""
+        is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
+        self.node.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
+        return is_done
+
     async def _begin(self) -> None:
         boot, config = self.node.boot, self._config
         view = await self._discovery.view()

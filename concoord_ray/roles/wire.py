@@ -24,6 +24,7 @@ from concoord_ray.paxos.messages import (
     SnapshotChunk,
     SnapshotComing,
     SnapshotPull,
+    TakeOver,
 )
 from concoord_ray.roles.directory import AskDirectory, Directory, Report
 from concoord_ray.rsm.command import (
@@ -57,7 +58,7 @@ class LeaseOver(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field=
 
 
 WireMessage = Union[
-    P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following,
+    P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
     Report, Directory, AskDirectory, Watch, LeaseOver,

@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import shutil
 import sqlite3
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -48,7 +49,15 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
-from concoord_ray.storage.files import DirectoryLock, machine_faults, make_directory, replace_file, sync, sync_directory
+from concoord_ray.storage.files import (
+    DirectoryLock,
+    is_locked,
+    machine_faults,
+    make_directory,
+    replace_file,
+    sync,
+    sync_directory,
+)
 
 _NEVER_TRUNCATED = Truncated(0, 0)
 _PURGED_ROWS = 256
@@ -407,6 +416,21 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
         finally:
             lock.release()
     return aside
+
+
+def retire_data(root: Path, role: Role, kept: Collection[int]) -> None:
+    """Set aside the directories in ``root`` of a role's members that are not ``kept``, except those in use.
+
+    Only the last few stay, since every move leaves one. Raises ``StorageError``.
+    """
+    with machine_faults(root):
+        for directory in sorted(root.glob(f"{role}-*")):
+            found = re.fullmatch(rf"{role}-(\d+)(\.\d+)?", directory.name)
+            if found is not None and int(found[1]) not in kept and not is_locked(directory):
+                set_aside(directory, "retired")
+        retired = sorted(root.glob(f"{role}-*.retired-*"), key=lambda path: path.stat().st_ctime_ns)
+        for directory in retired[:-_KEPT_ASIDE]:
+            shutil.rmtree(directory)
 
 
 def _served_mark(path: Path) -> WatermarkRecord | None:

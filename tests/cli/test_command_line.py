@@ -13,6 +13,7 @@ import pytest
 
 from concoord_ray import ensemble
 from concoord_ray.cli import main, make_parser, operate
+from concoord_ray.cluster.settings import config_of
 
 #: Each subcommand with its required arguments.
 SUBCOMMANDS = (
@@ -45,8 +46,8 @@ def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 def test_the_defaults_are_those_of_the_library() -> None:
     options = make_parser().parse_args(["init"])
-    assert (options.name, options.replicas, options.acceptors, options.registries) == ("default", 3, 3, 1)
-    assert (options.placement, options.wait_for_nodes, options.address) == ("SPREAD", 1, "auto")
+    assert (options.name, options.replicas, options.acceptors, options.registries) == ("default", None, None, None)
+    assert (options.placement, options.wait_for_nodes, options.address) == (None, 1, "auto")
 
 
 @pytest.mark.parametrize("arguments", [each for each in SUBCOMMANDS if each != ["ls"]])
@@ -138,7 +139,7 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
     asked: list[str] = []
 
     def recovered(_: str, *, source: str | None, **settings: Any) -> SimpleNamespace:
-        asked.append(ensemble.config_of(**settings).storage)
+        asked.append(config_of(**settings).storage)
         return SimpleNamespace(id="e")
 
     monkeypatch.chdir(tmp_path)

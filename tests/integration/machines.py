@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import signal
@@ -89,13 +90,13 @@ class Machines:
         """Kill all processes of a node at once."""
         node = self._node(node_id)
         raylet = raylet_of(node)
-        for pid in _with_descendants(raylet.pid):
+        for pid in with_descendants(raylet.pid):
             _signal(pid, signal.SIGKILL)
         raylet.wait()  # Until it is waited for, the process counts as alive.
 
     def stop(self, node_id: str) -> None:
         """Pause all processes of a node. They keep their memory, files and connections."""
-        for pid in _with_descendants(raylet_of(self._node(node_id)).pid):
+        for pid in with_descendants(raylet_of(self._node(node_id)).pid):
             _signal(pid, signal.SIGSTOP)
             self._stopped.add(pid)
 
@@ -228,12 +229,13 @@ def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:
     return (*status.acceptors, *status.replicas, *status.registries)
 
 
-def _with_descendants(pid: int) -> list[int]:
+def with_descendants(pid: int) -> list[int]:
     """Return a process and all of its descendants."""
     found = [pid]
     for parent in found:
         for tasks in Path(f"/proc/{parent}/task").glob("*/children"):
-            found += map(int, tasks.read_text().split())
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has just ended.
+                found += map(int, tasks.read_text().split())
     return found
 
 

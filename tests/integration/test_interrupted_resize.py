@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cluster import members, records, restart
+from concoord_ray.cluster import records, restart
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PValue, Role, View, stop_sign
 from concoord_ray.storage.durable import DurableStorage
 from concoord_ray.storage.files import is_locked
@@ -54,9 +54,9 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     assert second.id == first.id
     assert concoord.get("c", ensemble=second.name).increment() == 2
     assert second.status().epoch >= 1
-    assert len(second.status().acceptors) == 3
-    # A restart leaves out members beyond the ensemble's size, and a resize removes them for good.
-    assert len(second.resize(acceptors=1, replicas=1).acceptors) == 1
+    # The log has no resize, so the ensemble returns to its size.
+    until(lambda: len(second.status().acceptors) == 1)
+    second.resize()
     concoord.shutdown(first.name)
 
     found = restart.find_data(str(tmp_path), first.name, until_s=time.monotonic() + INIT_TIMEOUT_S)
@@ -68,20 +68,20 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     assert third.status().has_quorum
 
 
-def test_a_restart_does_not_return_removed_acceptors_to_the_view(
-    own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_restart_does_not_return_removed_acceptors_to_the_view(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     """All acceptors with data are started, since their data may be needed, but removed ones do not vote."""
     first = own_ensemble("smaller", storage=str(tmp_path), acceptors=3, replicas=1)
     assert concoord.Counter.options(name="c", ensemble=first.name).remote().increment() == 1
-    with monkeypatch.context() as patched:
-        patched.setattr(members, "retire", lambda *_: None)  # As if their nodes were unreachable.
-        assert len(first.resize(acceptors=1).acceptors) == 1
+    assert len(first.resize(acceptors=1).acceptors) == 1
     concoord.shutdown(first.name)
+    for index in (1, 2):  # As if their nodes had been unreachable.
+        directory = tmp_path / first.name / first.id / f"acceptor-{index}"
+        directory.with_suffix(".retired-1").rename(directory)
 
     second = own_ensemble("smaller", storage=str(tmp_path))
     assert concoord.get("c", ensemble=second.name).increment() == 2
-    assert (len(second.status().acceptors), second.status().voters) == (3, 1)
+    assert second.status().voters == 1
+    until(lambda: len(second.status().acceptors) == 1)
     status = second.resize(replicas=2)
     assert (len(status.acceptors), len(status.replicas), status.voters) == (1, 2, 1)
     assert concoord.get("c", ensemble=second.name).increment() == 3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ray
@@ -33,8 +32,8 @@ def started(plan: Plan) -> tuple[Size, set[str], set[str]]:
     table: dict[str, dict[str, object]] = ray.util.placement_group_table()
     groups = {str(group["name"]) for group in table.values() if group["state"] != "REMOVED"}
     return (
-        records.find_size(plan),
-        {name for name in actors.actor_names(plan) if not name.endswith(":resizing")},
+        records.find_layout(plan).size,
+        set(actors.actor_names(plan)),
         {name for name in groups if name.startswith(plan.group_name)},
     )
 
@@ -50,28 +49,13 @@ def test_a_resize_that_cannot_be_placed_leaves_nothing_behind(own_ensemble: Make
     assert len(ensemble.resize(acceptors=1, replicas=1).acceptors) == 1
 
 
-def test_a_resize_that_died_does_not_block_the_next_one(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble("orphaned", acceptors=1, replicas=1, placement="STRICT_SPREAD")
-    plan = plan_of(ensemble)
-    before = started(plan)
-    records.put_size(plan, Size(3, 3))
-    actors.create_group_for(plan, 1, "", actors.nodes_of(actors.first_group_of(plan)[0]))
-    assert len(ensemble.resize(acceptors=1, replicas=1, timeout_s=30.0).acceptors) == 1
-    assert started(plan) == before
-
-
-def test_a_resize_waits_for_another_one(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble("waits", acceptors=1, replicas=1, placement="STRICT_SPREAD")
-    plan = plan_of(ensemble)
-    before = started(plan)
-    with ThreadPoolExecutor(1) as others:
-        impossible = others.submit(ensemble.resize, acceptors=3, timeout_s=4.0)
-        until(lambda: records.find_size(plan) != before[0])
-        with pytest.raises(concoord.CallTimeout, match="Somebody else"):
-            ensemble.resize(acceptors=1, timeout_s=0.5)
-        assert len(ensemble.resize(acceptors=1, timeout_s=30.0).acceptors) == 1
-        assert isinstance(impossible.exception(), ConfigurationError)
-    assert started(plan) == before
+def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ensemble: MakeEnsemble) -> None:
+    ensemble = own_ensemble("orphaned", acceptors=1, replicas=1)
+    with pytest.raises(concoord.CallTimeout, match="not of the new size yet"):
+        ensemble.resize(acceptors=2, timeout_s=0.0)
+    actors.kill(plan_of(ensemble).reconciler_name)
+    until(lambda: ensemble.status().is_ready)
+    assert ensemble.status().voters == 2
 
 
 def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble) -> None:
@@ -90,19 +74,6 @@ def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble)
     assert status.has_quorum
     assert status.voters == len(status.acceptors)
     assert all(member.alive and member.in_view for member in (*status.acceptors, *status.replicas))
-
-
-def test_members_that_are_being_stopped_join_no_view(
-    own_ensemble: MakeEnsemble, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ensemble = own_ensemble("going", acceptors=2, replicas=1)
-    counter = concoord.Counter.options(ensemble=ensemble.name).remote()
-    monkeypatch.setattr(actors, "kill", lambda _: None)  # As if the processes ended slowly.
-    ensemble.resize(acceptors=1)
-    with pytest.raises(concoord.CallTimeout, match="not of the new size yet"):
-        ensemble.resize(acceptors=2, timeout_s=4)
-    assert ensemble.status().voters == 1
-    assert counter.increment() == 1
 
 
 @pytest.mark.parametrize("number", [0, MAX_MEMBERS + 1, 2**70, True, 2.0])
@@ -130,6 +101,6 @@ def test_shutdown_removes_placement_groups_that_other_drivers_created(
     """Each driver has its own Ray namespace, and groups must be found in all of them."""
     plan = plan_of(own_ensemble("elsewhere", acceptors=1, replicas=1))
     drivers.run("concoord.init('elsewhere').resize(acceptors=2)")
-    assert started(plan)[2] == {plan.group_name, f"{plan.group_name}:1"}
+    assert len(started(plan)[2]) == 2
     drivers.run("concoord.init('elsewhere').shutdown()")
     assert started(plan)[2] == set()

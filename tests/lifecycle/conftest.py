@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,8 +15,9 @@ import pytest
 import ray
 
 from concoord_ray import ensemble
-from concoord_ray.cluster import actors, members, records
+from concoord_ray.cluster import actors, environment, members, records
 from concoord_ray.cluster.actors import Described, Key
+from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
@@ -83,12 +84,10 @@ class Cluster:
 
     # Replacements for functions of the package.
 
-    def start_members(self, plan: Plan, size: Size, nodes: Mapping[int, str], until_s: float) -> list[tuple[Role, int]]:
+    def realize(self, plan: Plan, layout: Layout) -> None:
         self.reach("start")
-        members = actors.members_of(plan, size)
-        self.running |= {plan.actor_name(role, index) for role, index in members}
+        self.running |= {plan.actor_name(*member) for member in layout.members(plan.config)}
         self.reach("started")
-        return members
 
     def describe(self, plan: Plan, members: list[Key], timeout_s: float = 1.0) -> Described:
         described = Described({}, {})
@@ -135,7 +134,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     it = Cluster()
     monkeypatch.setattr(records, "records", lambda: it.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(members, "start_members", it.start_members)
+    monkeypatch.setattr(actors, "realize", it.realize)
+    monkeypatch.setattr(actors, "find_nodes", lambda *_: {"n": Node("n")})
+    monkeypatch.setattr(actors, "unplaced", lambda *_: set())
+    monkeypatch.setattr(environment, "is_inheritable", lambda _: True)
+    monkeypatch.setattr(
+        environment, "reconciler_of", lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: it.reach("woken")))
+    )
     monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
     monkeypatch.setattr(actors, "describe", it.describe)
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)

@@ -37,9 +37,10 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     assert not records.is_running(plan)
     assert records.mark_running(plan)
     assert records.is_running(plan)
-    records.put_size(plan, Size(5, 5))
+    layout = records.find_layout(plan)
+    records.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
     assert records.is_running(plan)
-    assert records.find_size(plan) == Size(5, 5)
+    assert records.find_layout(plan).size == Size(5, 5)
     assert len(cluster.store.records) == 1
     assert records.mark_ending(plan)
     assert records.find_holder("here").is_ending

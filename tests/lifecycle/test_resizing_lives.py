@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from types import SimpleNamespace
 
 import pytest
 
 from concoord_ray.cluster import members, records
+from concoord_ray.cluster.placement import Request
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.ensemble import Ensemble
 from concoord_ray.errors import CallTimeout, ConfigurationError
-from concoord_ray.paxos.membership import Size
-from concoord_ray.rsm.command import Resize
 from tests.lifecycle.conftest import Cluster
 
 
@@ -32,60 +30,41 @@ def end(plan: Plan) -> None:
 
 
 @pytest.fixture
-def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan], list[Resize]]:
-    """Attach this process to a run. The returned list gets the ``Resize`` commands."""
-    monkeypatch.setattr(members, "start_members", cluster.start_members)
-    monkeypatch.setattr(members, "_resize_lock", lambda *_: contextlib.nullcontext())
+def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan], None]:
+    """Attach this process to a run. It has no reconciler, so no resize ends."""
 
-    def attach(plan: Plan) -> list[Resize]:
-        told: list[Resize] = []
-
-        def call(command: Resize, *, timeout_s: float) -> tuple[int, int, int]:
-            told.append(command)
-            cluster.reach("told")
-            return 5, command.acceptors or 3, command.replicas or 3
-
-        attachment = SimpleNamespace(plan=plan, client=SimpleNamespace(call=call))
+    def attach(plan: Plan) -> None:
+        attachment = SimpleNamespace(plan=plan, client=SimpleNamespace(call=lambda *_, **__: None))
         monkeypatch.setattr(members, "attachment_to", lambda *_: attachment)
-        return told
 
     return attach
 
 
-def test_an_ensemble_of_an_earlier_run_resizes_the_current_one(
-    cluster: Cluster, attach: Callable[[Plan], list[Resize]]
-) -> None:
+def test_an_ensemble_of_an_earlier_run_resizes_the_current_one(attach: Callable[[Plan], None]) -> None:
     old = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     end(old)
     new = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     attach(new)
-    with pytest.raises(CallTimeout):  # The replicas of this cluster never say which view they have.
+    with pytest.raises(CallTimeout):
         Ensemble(old).resize(acceptors=5, timeout_s=0.0)
-    assert cluster.runs_of("here") == {new.run_id}
-    assert records.find_size(new) == Size(5, 3)
-    assert records.find_size(old) == Size(3, 3)
+    with pytest.raises(CallTimeout):
+        Ensemble(new).resize(replicas=2, timeout_s=0.0)
+    assert records.find_layout(new).request == Request(5, 2)
 
 
-def test_resize_fails_if_the_attached_run_was_shut_down(
-    cluster: Cluster, attach: Callable[[Plan], list[Resize]]
-) -> None:
+def test_resize_fails_if_the_attached_run_was_shut_down(attach: Callable[[Plan], None]) -> None:
     old = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
-    told = attach(old)
+    attach(old)
     end(old)
-    begin(Plan("here", "e" * 32, b"s" * 32, Config()))
+    new = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     with pytest.raises(ConfigurationError, match="was shut down"):
         Ensemble(old).resize(acceptors=5, timeout_s=0.0)
-    assert not told
-    assert not cluster.running
+    assert records.find_layout(new).request is None
 
 
-def test_resize_stops_its_new_members_after_a_shutdown(
-    cluster: Cluster, attach: Callable[[Plan], list[Resize]]
-) -> None:
+def test_resize_stops_waiting_after_a_shutdown(cluster: Cluster, attach: Callable[[Plan], None]) -> None:
     plan = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     attach(plan)
-    cluster.at("told", lambda: end(plan))
-    with pytest.raises(CallTimeout):
-        Ensemble(plan).resize(acceptors=5, timeout_s=0.0)
-    assert not cluster.running
-    assert not [key for key in cluster.store.records if not key.startswith("plan:")]
+    cluster.at("woken", lambda: end(plan))
+    with pytest.raises(ConfigurationError, match="was shut down"):
+        Ensemble(plan).resize(acceptors=5, timeout_s=10.0)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from concoord_ray import ensemble
-from concoord_ray.cluster import actors, members, records, restart
+from concoord_ray.cluster import actors, records, restart
+from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import DiskScan
 from concoord_ray.config import Config
@@ -42,7 +43,7 @@ def durable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def judge(*_: Any) -> tuple[Run, str]:
         plan = Plan("here", "e" * 32, b"s" * 32, Config(storage="/x"))
         view = View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
-        return Run(plan, size=Size(3, 3), view=view, nodes={0: "n"}), ""
+        return Run(plan, layout=Layout(Size(3, 3), {0: "n", 1: "", 2: ""}), view=view), ""
 
     monkeypatch.setattr(restart, "_ask_nodes", ask)
     monkeypatch.setattr(restart, "judge", judge)
@@ -102,27 +103,6 @@ def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> No
     assert not cluster.running
 
 
-def test_waiting_for_placement_ends_if_the_ensemble_is_shut_down(cluster: Cluster) -> None:
-    plan = Plan("here", "e" * 32, b"s" * 32, Config())
-    assert records.propose(Run(plan), records.find_holder("here"))
-
-    class Group:
-        """A group that cannot be placed; meanwhile the ensemble is shut down."""
-
-        waits = 0
-
-        def wait(self, timeout_s: float) -> bool:
-            self.waits += 1
-            assert timeout_s < PATIENCE_S / 2
-            ensemble.shutdown("here")
-            return False
-
-    group: Any = Group()
-    with pytest.raises(ConfigurationError, match="was stopped while it was starting"):
-        members._await_group(plan, group, time.monotonic() + PATIENCE_S)
-    assert group.waits == 1
-
-
 def test_init_finishes_an_unfinished_start(cluster: Cluster) -> None:
     plan = Plan("here", "e" * 32, b"s" * 32, Config())
     assert records.propose(Run(plan), records.find_holder("here"))
@@ -164,11 +144,12 @@ def test_a_slow_start_from_disks_does_not_undo_a_resize(cluster: Cluster) -> Non
     ensemble.init("here", storage="/x")
     plan = records.find_plan("here")
     assert plan is not None
-    records.put_size(plan, Size(5, 5))
+    layout = records.find_layout(plan)
+    records.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
     scanning.go_on()
     slow.join()
     assert records.find_plan("here") == plan
-    assert records.find_size(plan) == Size(5, 5)
+    assert records.find_layout(plan).size == Size(5, 5)
     assert cluster.runs_of("here") == {plan.run_id}
 
 
@@ -255,38 +236,17 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
     plan = records.find_plan("here")
     assert plan is not None
     assert cluster.runs_of("here") == {plan.run_id}
-    assert set(actors.actor_names(plan)) == {
-        plan.actor_name(*member) for member in actors.members_of(plan, records.find_size(plan))
-    }
+    assert set(actors.actor_names(plan)) == {plan.actor_name(*member) for member in actors.members_of(plan)}
 
 
 @pytest.mark.usefixtures("durable")
-def test_init_restarts_members_that_run_without_their_data(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a stop of all machines, Ray restarts the members, but perhaps not where their data are."""
-    before = ensemble.init("here", storage="/x")
-    (first,) = cluster.runs_of("here")
-    asked = []
-
-    def attach(name: str, _: str, run_id: str) -> SimpleNamespace:
-        def wait_until_open(_: float) -> None:
-            if run_id == first:
-                raise QuorumLost("nobody leads")
-
-        return SimpleNamespace(client=SimpleNamespace(wait_until_open=wait_until_open))
-
-    def is_displaced(plan: Plan) -> bool:
-        asked.append(plan.run_id)
-        return len(asked) > 1
-
-    monkeypatch.setattr(ensemble, "attachment_to", attach)
-    monkeypatch.setattr(ensemble, "is_displaced", is_displaced)
-    with pytest.raises(QuorumLost):
-        ensemble.init("here", storage="/x", timeout_s=1.0)
-    assert not asked, "a moment without a leader is no reason"
-    assert ensemble.init("here", storage="/x").id == before.id
-    assert asked == [first, first]
-    (second,) = cluster.runs_of("here")
-    assert second != first
+def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes: dict[str, Node] = {}
+    judge = restart.judge
+    monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
+    monkeypatch.setattr(restart, "judge", lambda *given: judge(*given) if nodes else (None, ""))
+    monkeypatch.setattr(ensemble, "await_nodes", lambda *_: nodes.update(n=Node("n")))
+    assert ensemble.init("here", storage="/x").id == "e" * 32
 
 
 @pytest.mark.usefixtures("cluster")
@@ -300,7 +260,7 @@ def test_it_is_soon_said_why_there_is_no_leader(
             assert timeout_s < 15
             raise error
 
-    client = SimpleNamespace(wait_until_open=wait_until_open)
+    client = SimpleNamespace(wait_until_open=wait_until_open, call=lambda *_, **__: None)
     monkeypatch.setattr(ensemble, "attachment_to", lambda *_: SimpleNamespace(client=client))
     ensemble.init("here")
     assert caplog.text.count("its acceptors are gone") == 1

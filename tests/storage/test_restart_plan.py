@@ -47,7 +47,7 @@ def test_members_restart_where_their_data_are(nodes: Nodes) -> None:
 
 def test_a_majority_of_the_acceptors_is_enough(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
-    assert nodes.restart_plan("n0", "n2") == RestartPlan(Size(3, 3), {0: "n0", 2: "n2"}, "")
+    assert nodes.restart_plan("n0", "n2") == RestartPlan(Size(3, 3), {0: "n0", 1: "", 2: "n2"}, "")
 
 
 def test_without_a_majority_the_plan_names_the_missing_acceptors(nodes: Nodes) -> None:
@@ -62,13 +62,13 @@ def test_a_shrunk_ensemble_needs_the_previous_acceptors_until_a_snapshot_covers_
     assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: "n2"}, "")
     assert "epoch 0 needs 2" in nodes.restart_plan("n0").lack
     nodes["n0"].save(0, 11)
-    assert nodes.restart_plan("n0") == RestartPlan(Size(1, 3), {0: "n0"}, "")
+    assert nodes.restart_plan("n0") == RestartPlan(Size(1, 3), {0: "n0", 1: "", 2: ""}, "")
 
 
 def test_a_shrink_that_is_only_proposed_restarts_the_previous_members(nodes: Nodes) -> None:
     three_nodes(nodes, 5)
     nodes["n0"].vote(0, proposed(view(1, (0,), first_slot=11)))
-    assert nodes.restart_plan("n0", "n1") == RestartPlan(Size(3, 3), {0: "n0", 1: "n1"}, "")
+    assert nodes.restart_plan("n0", "n1") == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: ""}, "")
 
 
 def test_a_larger_view_that_is_only_proposed_restarts_its_new_acceptors(nodes: Nodes) -> None:
@@ -88,7 +88,7 @@ def test_stop_signs_of_ended_epochs_are_ignored(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
     nodes["n0"].vote(0, proposed(view(1, range(7), first_slot=11)))
     nodes["n1"].vote(1, view(1, (0, 1, 2), first_slot=12))
-    assert nodes.restart_plan("n0", "n1") == RestartPlan(Size(3, 3), {0: "n0", 1: "n1"}, "")
+    assert nodes.restart_plan("n0", "n1") == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: ""}, "")
 
 
 def test_replicas_left_out_of_the_view_are_restarted(nodes: Nodes) -> None:
@@ -180,3 +180,12 @@ def test_a_recovered_ensemble_needs_its_initial_snapshot(nodes: Nodes) -> None:
     finds = [(f"n{index}", kept) for index in range(3) for kept in scan_disk(str(nodes[f"n{index}"].root), NAME)]
     restart_plan = put_together(manifest(nodes["n0"].root, first=begun), finds)
     assert restart_plan.lack == "the log begins at slot 100, and no replica's snapshot of what was before is there"
+
+
+def test_an_unfinished_move_restarts_the_old_members_and_their_successors(nodes: Nodes) -> None:
+    three_nodes(nodes, 5)
+    moved = view(1, (0, 101, 2), first_slot=11)
+    nodes["n0"].vote(0, moved)
+    nodes["new"].vote(101, moved)
+    assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: "n2", 101: "new"}, "")
+    assert nodes.restart_plan("n0", "n2") == RestartPlan(Size(3, 3), {0: "n0", 1: "", 2: "n2", 101: ""}, "")

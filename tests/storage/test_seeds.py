@@ -117,7 +117,8 @@ def test_a_seed_on_any_node_counts_once_the_ensemble_has_begun(disk: Disk, tmp_p
     other.save_seed(3, SLOT)
     found, lack = judge(str(disk.root), NAME, [*finds(disk), *finds(other, "other node")])
     assert found is not None
-    assert (lack, found.nodes[3]) == ("", "other node")
+    assert found.layout is not None
+    assert (lack, found.layout.nodes[3]) == ("", "other node")
 
 
 def test_a_damaged_seed_does_not_count(disk: Disk) -> None:

@@ -1,0 +1,137 @@
+"""Give the members the cluster's environment, or the ensemble's ``runtime_env``, and never that of the calling job.
+
+A Ray actor inherits the ``runtime_env`` of its creator, and no option removes an inherited variable. So a job that has
+one creates no member. It runs a short driver of its own (``launch``), which creates the reconciler; and the reconciler
+creates all others.
+
+If the cluster does not have this package, the members get as little of the job's environment as lets them import it.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import importlib.util
+import logging
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import ray
+
+from concoord_ray.cluster import actors
+from concoord_ray.cluster.records import NAMESPACE, Plan
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.paxos.messages import Role
+
+logger = logging.getLogger(__name__)
+
+_PACKAGE = Path(__file__).parents[1]
+#: The fields of a ``runtime_env`` that install libraries.
+_INSTALLERS = ("pip", "uv", "conda", "py_executable", "image_uri", "container")
+#: The variables by which Ray would make a new driver a part of this job.
+_OF_THE_JOB = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
+#: How long a process waits for the reconciler, which may be starting.
+_RECONCILER_TIMEOUT_S = 120.0
+_LEAST_LAUNCH_S = 10.0
+
+
+def _job_environment() -> dict[str, Any]:
+    return {key: value for key, value in ray.get_runtime_context().runtime_env.items() if value}
+
+
+def is_inheritable(plan: Plan) -> bool:
+    """Return whether actors that this process creates have the right environment for members."""
+    return not plan.config.runtime_env and not _job_environment()
+
+
+def reconciler_of(plan: Plan, until_s: float) -> Any:
+    """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
+    if is_inheritable(plan):
+        return actors.create_reconciler(plan)
+    if actors.find_actor(plan.reconciler_name) is None:
+        _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
+    if (found := actors.find_actor(plan.reconciler_name)) is None:
+        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call concoord.init({plan.name!r}).")
+    return found
+
+
+def gateway_on(plan: Plan, node_id: str) -> Any:
+    """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError."""
+    if is_inheritable(plan):
+        return actors.gateway_on(plan, node_id)
+    return actors.find_actor(plan.actor_name(Role.GATEWAY, node_id)) or _ask(plan, "start_gateway", node_id)
+
+
+def _ask(plan: Plan, method: str, argument: Any) -> Any:
+    reconciler = reconciler_of(plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
+    try:
+        return ray.get(getattr(reconciler, method).remote(argument), timeout=_RECONCILER_TIMEOUT_S)
+    except ray.exceptions.RayError as error:
+        raise ConfigurationError(
+            f"The reconciler of {plan.name!r}, on the head node, does not answer: {error}"
+        ) from error
+
+
+def _run_launcher(plan: Plan, timeout_s: float) -> None:
+    variables = {name: value for name, value in os.environ.items() if name not in _OF_THE_JOB}
+    variables |= {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+    orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_choices(plan))))
+    command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
+    text = f"The environment for the members of {plan.name!r} could not be set up"
+    try:  # Ray puts a driver's directory on the path of its workers.
+        ended = subprocess.run(
+            command, input=orders, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give init() a larger timeout_s.") from error
+    if ended.returncode:
+        raise ConfigurationError(f"{text}: {ended.stderr.decode(errors='replace').strip()[-2000:]}")
+
+
+def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
+    """Yield environments for the members, each with more of this job's than the one before."""
+    own, job = plan.config.runtime_env, _job_environment()
+    yield own
+    modules = own.get("py_modules", [])
+    package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}
+    yield own | package
+    installers = {key: job[key] for key in _INSTALLERS if key in job and own.keys().isdisjoint(_INSTALLERS)}
+    if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
+        yield installers | own | package
+    files = {key: job[key] for key in ("working_dir",) if key in job}
+    path = {name: value for name, value in job.get("env_vars", {}).items() if name == "PYTHONPATH"}
+    merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | own.get("env_vars", {})}
+    yield installers | files | own | merged
+
+
+def launch() -> None:
+    """As a driver of its own: start the reconciler in the first environment that can import this package."""
+    plan, address, choices = msgspec.msgpack.decode(
+        sys.stdin.buffer.read(), type=tuple[Plan, str, list[dict[str, Any]]]
+    )
+
+    def try_import() -> str:  # A local function is sent by value.
+        try:
+            importlib.import_module("concoord_ray.roles.replica")
+        except ImportError as error:
+            return str(error)
+        return ""
+
+    failure = ""
+    for choice in choices:
+        try:
+            ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
+            failure = ray.get(ray.remote(try_import).options(num_cpus=0, resources=actors.on_head()).remote())
+            if not failure:
+                ray.get(actors.create_reconciler(plan).wake.remote())
+                return
+        except (ray.exceptions.RayError, ValueError) as error:
+            sys.exit(str(error))
+        finally:
+            ray.shutdown()
+    sys.exit(f"{failure}. Install concoord_ray on every node, or name it in init(runtime_env=...).")

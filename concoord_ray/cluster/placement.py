@@ -1,0 +1,444 @@
+"""Decide where members run: a pure function from what is observed to the next single step (``next_step``).
+
+An ensemble has a **position** for each acceptor or replica. Acceptor, replica and registry of a position have the same
+index and share a node. They **move** in three steps: successors with a higher index start on the other node; the leader
+takes these into the view once they have caught up (``paxos.membership``); the old members are stopped when no replica
+needs them. So a move adds before it removes, and whoever continues it needs to know nothing but the ``Layout``.
+
+Invariants:
+
+- Members that may be needed are stopped only to bring them to their data, when there is no leader without these.
+- A move that no drain or failure forces begins only at full strength, one at a time, and never lowers the number of
+  nodes or failure domains that may be lost.
+- Such a move lowers the ``_cost`` of its position. Costs count pairs of members, so their sum falls too: while the
+  nodes stay the same, moves come to an end.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import COPIES
+from concoord_ray.paxos.membership import Size, is_reached
+from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
+from concoord_ray.roles.directory import MemberReport
+
+_MARKET_LABEL = "ray.io/market-type"
+
+
+class Node(msgspec.Struct, frozen=True):
+    """A live node of the Ray cluster."""
+
+    id: str
+    labels: dict[str, str] = {}
+    has_room: bool = True
+    has_gpus: bool = False
+    is_head: bool = False
+    is_draining: bool = False
+    #: Members have lately failed to start or to answer here.
+    has_failed: bool = False
+
+    def fits(self, config: Config) -> bool:
+        """Return whether members may be placed here."""
+        is_selected = all(matches(self.labels.get(key), term) for key, term in config.label_selector.items())
+        has_domain = not config.failure_domain or config.failure_domain in self.labels
+        return self.has_room and is_selected and has_domain and not self.is_draining
+
+    def domain(self, config: Config) -> str:
+        """Return its failure domain, which by default is the node itself."""
+        return self.labels.get(config.failure_domain, self.id)
+
+
+def matches(value: str | None, term: str) -> bool:
+    """Return whether a label's value fits a term of Ray's label selectors: ``a``, ``!a``, ``in(a,b)``, ``!in(a,b)``."""
+    listed = term.removeprefix("!").removeprefix("in(").removesuffix(")")
+    return (value in [each.strip() for each in listed.split(",")]) != term.startswith("!")
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A resize that the log does not have yet. None keeps a number."""
+
+    acceptors: int | None = None
+    replicas: int | None = None
+    #: The node that new members should start on, if any.
+    node: str = ""
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The members that have actors. It names every member that a view may name."""
+
+    size: Size
+    #: The node of each index, empty while it has none. A position that is moving has several indices.
+    nodes: dict[int, str]
+    #: The size that the log has; None if it is not known, after a start from disks.
+    wanted: Size | None = None
+    #: The slot in which the log got that size, until the size is reached.
+    resized_slot: int | None = None
+    request: Request | None = None
+
+    @classmethod
+    def first(cls, config: Config) -> Layout:
+        """Return the layout of a new ensemble, without nodes."""
+        size = Size(config.acceptors, config.replicas)
+        return cls(size, {}, size).sized(size, config)
+
+    @property
+    def newest(self) -> list[int]:
+        """The highest index of each position, in order of position."""
+        return sorted({position_of(index): index for index in sorted(self.nodes)}.values(), key=position_of)
+
+    @property
+    def is_resizing(self) -> bool:
+        """Whether a resize was asked for, and is not complete."""
+        return self.request is not None or self.resized_slot is not None
+
+    def predecessors(self, index: int) -> list[int]:
+        """Return the lower indices at the same position."""
+        return [other for other in self.nodes if other < index and position_of(other) == position_of(index)]
+
+    def roles(self, index: int, config: Config) -> list[Role]:
+        """Return the roles that have a member at an index."""
+        counts = zip((Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY), (*self.size, config.registries), strict=True)
+        return [role for role, count in counts if position_of(index) < count]
+
+    def members(self, config: Config) -> list[tuple[Role, int]]:
+        """Return all acceptors, then replicas, then registries, each in order of position."""
+        indices = sorted(sorted(self.nodes), key=position_of)
+        roles = (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)
+        return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
+
+    def at(self, nodes: Mapping[int, str]) -> Layout:
+        """Return this layout with these indices on these nodes."""
+        return replace(self, nodes={**self.nodes, **nodes})
+
+    def without(self, indices: Collection[int]) -> Layout:
+        """Return this layout without these indices."""
+        return replace(self, nodes={index: node for index, node in self.nodes.items() if index not in indices})
+
+    def sized(self, size: Size, config: Config) -> Layout:
+        """Return this layout with another size. New positions have no node."""
+        positions = range(max(*size, config.registries))
+        kept = {index: node for index, node in self.nodes.items() if position_of(index) in positions}
+        added = sorted(set(positions) - set(map(position_of, kept)))
+        return replace(self, size=size, nodes=kept | dict.fromkeys(added, ""))
+
+
+class Tolerance(NamedTuple):
+    """How many nodes, and how many failure domains, may be lost at once; -1 if too much is lost already."""
+
+    nodes: int
+    domains: int
+
+
+def _tolerance(members: Collection[tuple[Role, Node]], quorum: int, config: Config) -> Tolerance:
+    def losses(places: list[tuple[Role, str]]) -> int:
+        votes = sorted(Counter(place for role, place in places if role is Role.ACCEPTOR).values(), reverse=True)
+        majorities = sum(sum(votes[lost:]) >= quorum for lost in range(len(votes)))
+        return min(majorities, len({place for role, place in places if role is Role.REPLICA})) - 1
+
+    by_node = losses([(role, node.id) for role, node in members])
+    return Tolerance(by_node, losses([(role, node.domain(config)) for role, node in members]))
+
+
+@dataclass(frozen=True)
+class Observed:
+    """An ensemble and its cluster at one moment."""
+
+    config: Config
+    layout: Layout
+    nodes: Mapping[str, Node]
+    #: The reports of the members that answer.
+    reports: Mapping[tuple[Role, int | str], MemberReport]
+    #: Indices of which a member has not answered for long.
+    failing: Collection[int] = ()
+    #: By index, nodes with data without which there can be no leader (``restart.find_homes``).
+    homes: Mapping[int, str] = field(default_factory=dict)
+
+    @cached_property
+    def replicas(self) -> dict[int, MemberReport]:
+        """The reports of replicas, by index."""
+        return {each.member.index: each for each in self.reports.values() if each.member.role is Role.REPLICA}
+
+    @cached_property
+    def view(self) -> View:
+        """The newest view that a replica has entered; one without members if none says."""
+        views = [report.view for report in self.replicas.values() if report.view is not None]
+        return max(views, key=lambda view: view.epoch, default=View(-1, (), ()))
+
+    @cached_property
+    def leader(self) -> int | None:
+        """The index of the replica that leads in that view."""
+        return next((index for index, each in self.replicas.items() if each.is_leader and each.view == self.view), None)
+
+    def node_of(self, index: int) -> Node | None:
+        """Return the node of an index, None if it has no live one."""
+        return self.nodes.get(self.layout.nodes.get(index, ""))
+
+    def serves(self, role: Role, index: int) -> bool:
+        """Return whether a member answers, is in the view and, if it is a replica, has the state."""
+        report = self.reports.get((role, index))
+        if report is None or self.node_of(index) is None:
+            return False
+        if role is Role.REPLICA:
+            has_begun = any(each.applied_slot for each in self.replicas.values())
+            if report.view != self.view or report.applied_slot < max(self.view.first_slot, has_begun):
+                return False
+        return role is Role.REGISTRY or self.view.has(report.member)
+
+    def all_serve(self, index: int) -> bool:
+        """Return whether all members at an index serve."""
+        return all(self.serves(role, index) for role in self.layout.roles(index, self.config))
+
+    def must_leave(self, index: int) -> bool:
+        """Return whether an index is on a live node that is drained, or does not fit for another reason."""
+        node = self.node_of(index)
+        return node is not None and not node.fits(self.config)
+
+    def tolerance(self, *, after_drains: bool = False) -> Tolerance:
+        """Return what may be lost of the members that serve."""
+        members = [
+            (role, node)
+            for role, index in self.layout.members(self.config)
+            if self.serves(role, index) and (node := self.node_of(index)) and not (after_drains and node.is_draining)
+        ]
+        return _tolerance(members, self.view.quorum, self.config)
+
+
+class Change(NamedTuple):
+    """A step: record this layout, and start and stop actors to match. ``text`` is the line for the log."""
+
+    layout: Layout
+    text: str
+
+
+class HandOver(NamedTuple):
+    """A step: have the leader pass its leadership to another replica."""
+
+    leader: int
+    to: int
+
+
+#: A ``Request`` as a step is to be put into the log.
+Step = Change | HandOver | Request
+
+
+def next_step(seen: Observed) -> Step | None:
+    """Return the most urgent step, None if there is nothing to do but wait."""
+    step = _return_to_data(seen) or _restart_lost(seen)
+    if step is not None or seen.leader is None:
+        return step
+    return _evacuate(seen) or _retire(seen) or _resize(seen) or _hand_over(seen, seen.leader) or _spread(seen)
+
+
+# Choosing nodes.
+
+
+def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], config: Config) -> tuple[int, ...]:
+    """Return how bad a node is for a position, the worst first: with whom it would fail, then what kind it is."""
+    position = position_of(index)
+    others = {position_of(i): nodes[layout.nodes[i]] for i in layout.newest if layout.nodes[i] in nodes}
+    others.pop(position, None)
+    shared = []
+    for count in (*layout.size, config.registries):
+        peers = [other for at, other in others.items() if max(at, position) < count]
+        shared.append(sum(other.id == node.id for other in peers))
+        shared.append(sum(other.domain(config) == node.domain(config) for other in peers))
+    sign = -1 if config.placement.endswith("PACK") else 1
+    return (*(sign * each for each in shared), node.labels.get(_MARKET_LABEL, "").lower() == "spot", node.has_gpus)
+
+
+def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: Config) -> list[Node]:
+    """Return the nodes that a position may go to, the best first."""
+    taken = {node for other, node in layout.nodes.items() if position_of(other) != position_of(index)}
+    is_strict = config.placement == "STRICT_SPREAD"
+    fitting = [node for node in nodes.values() if node.fits(config) and not (is_strict and node.id in taken)]
+    return sorted(fitting, key=lambda n: (n.has_failed, _cost(index, n, layout, nodes, config), n.is_head, n.id))
+
+
+def placed(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred: str = "") -> Layout:
+    """Return the layout with the best node for each position that has none, as far as there are nodes."""
+    for index in layout.newest:
+        if not layout.nodes[index] and (found := [node.id for node in _candidates(index, layout, nodes, config)]):
+            layout = layout.at({index: preferred if preferred in found else found[0]})
+    return layout
+
+
+def planned_tolerance(layout: Layout, nodes: Mapping[str, Node], config: Config) -> Tolerance:
+    """Return what may be lost once all moves of a layout are complete."""
+    indices = [index for index in layout.newest if layout.nodes[index] in nodes]
+    members = [(role, nodes[layout.nodes[index]]) for index in indices for role in layout.roles(index, config)]
+    return _tolerance(members, layout.size.acceptors // 2 + 1, config)
+
+
+def stranded(seen: Observed) -> list[int]:
+    """Return the indices that need another node, while the cluster has none for them."""
+    needy = [index for index in seen.layout.newest if seen.node_of(index) is None or seen.must_leave(index)]
+    return [index for index in needy if not _candidates(index, seen.layout, seen.nodes, seen.config)]
+
+
+# The steps.
+
+
+def _return_to_data(seen: Observed) -> Change | None:
+    if seen.leader is not None or not seen.homes:
+        return None
+    text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.homes.items())
+    return Change(seen.layout.at(seen.homes), f"restarting {text}: their data are there")
+
+
+def _restart_lost(seen: Observed) -> Change | None:
+    """Restart members that have no node. They keep their index, so they find their data if the new node has them."""
+    old = seen.layout
+    lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
+    new = placed(old.at(lost), seen.nodes, seen.config)
+    texts = [
+        (f"restarting members {index} on node {node:.8}" if node else f"members {index} have no node")
+        + (f": node {old.nodes[index]:.8} is lost" if old.nodes[index] else "")
+        for index, node in new.nodes.items()
+        if node != old.nodes[index]
+    ]
+    return Change(new, "; ".join(texts)) if texts else None
+
+
+def _move(layout: Layout, index: int, to: Node, why: str) -> Change:
+    successor = index + SUCCESSOR_STEP
+    text = f"moving members {index} from node {layout.nodes[index]:.8} to node {to.id:.8}, as {successor}: {why}"
+    return Change(layout.at({successor: to.id}), text)
+
+
+def _evacuate(seen: Observed) -> Change | None:
+    """Begin a move that is forced. It waits for no other move, since a drain has a deadline."""
+    layout = seen.layout
+    for index in layout.newest:
+        node = seen.node_of(index)
+        if node is None or not (seen.must_leave(index) or index in seen.failing):
+            continue
+        for to in _candidates(index, layout, seen.nodes, seen.config):
+            if seen.must_leave(index):
+                return _move(layout, index, to, "the node is drained" if node.is_draining else "the node does not fit")
+            # Members that partly work stay, unless the other node is as safe.
+            moved = planned_tolerance(layout.at({index: to.id}), seen.nodes, seen.config)
+            if to != node and not to.has_failed and _is_as_safe(moved, seen.tolerance()):
+                return _move(layout, index, to, "they do not answer there")
+    return None
+
+
+def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
+    return new.nodes >= old.nodes and new.domains >= old.domains
+
+
+def _retire(seen: Observed) -> Change | None:
+    """End a move, once the replicas of the view need no earlier epoch, not even after a restart from their disks."""
+    view = seen.view
+    answering = [index for index in view.replicas if index in seen.replicas]
+    saved = sum(seen.replicas[index].durable_slot >= view.first_slot for index in answering)
+    if seen.config.storage and saved < min(COPIES, len(view.replicas)):
+        return None
+    if all(seen.serves(Role.REPLICA, index) for index in answering):
+        for index, node in seen.layout.nodes.items():
+            if (old := seen.layout.predecessors(index)) and seen.all_serve(index):
+                text = f"members {index} serve on node {node:.8}; stopping members {', '.join(map(str, old))}"
+                return Change(seen.layout.without(old), text)
+    return None
+
+
+def _resize(seen: Observed) -> Change | Request | None:
+    """Start new members, then tell the log, then stop surplus members once the size is reached."""
+    layout, config, view = seen.layout, seen.config, seen.view
+    request, wanted = layout.request or Request(), layout.wanted
+    both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
+    if both != layout.size:
+        grown = placed(layout.sized(both, config), seen.nodes, config, request.node)
+        return Change(grown, f"growing to acceptors {both.acceptors}, replicas {both.replicas}")
+    if layout.request is not None or (wanted is None and (len(view.acceptors), len(view.replicas)) != layout.size):
+        return request
+    if wanted is not None and layout.resized_slot is not None:
+        standings = [(each.view, each.durable_slot) for index, each in seen.replicas.items() if index in view.replicas]
+        if is_reached(wanted, layout.resized_slot, standings, config):
+            done = replace(layout.sized(wanted, config), resized_slot=None)
+            return Change(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
+    return None
+
+
+def _hand_over(seen: Observed, leader: int) -> HandOver | None:
+    """Take the leadership from a replica that will leave. Without another, its successor gets it with the next view."""
+    staying = [index for index in seen.layout.newest if not seen.must_leave(index) and seen.serves(Role.REPLICA, index)]
+    if not staying or (leader in seen.layout.newest and not seen.must_leave(leader)):
+        return None
+    return HandOver(leader, max(staying, key=lambda index: seen.replicas[index].applied_slot))
+
+
+def _spread(seen: Observed) -> Change | None:
+    layout = seen.layout
+    is_quiet = not layout.is_resizing and len(layout.nodes) == len(layout.newest)
+    if is_quiet and all(map(seen.all_serve, layout.nodes)) and (move := _best_move(seen, layout)):
+        return _move(layout, *move, "they are safer there")
+    return None
+
+
+def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
+    """Return the index and node of the move that gains most; of equal ones, not the leader's."""
+    nodes, config, moves = seen.nodes, seen.config, []
+    now = planned_tolerance(layout, nodes, config)
+    for index in layout.newest:
+        if layout.nodes[index] not in nodes:
+            continue
+        cost = _cost(index, nodes[layout.nodes[index]], layout, nodes, config)
+        for to in _candidates(index, layout, nodes, config):
+            new = _cost(index, to, layout, nodes, config)
+            if to.has_failed or new >= cost:
+                break
+            if _is_as_safe(planned_tolerance(layout.at({index: to.id}), nodes, config), now):
+                gain = [a - b for a, b in zip(cost, new, strict=True)]
+                moves.append((gain, index != seen.leader, position_of(index), index, to))
+                break
+    return max(moves)[-2:] if moves else None
+
+
+# What operators are told.
+
+
+def warnings_of(seen: Observed) -> Iterator[str]:
+    """Yield what keeps an ensemble from being at full strength, and as well spread as the cluster allows."""
+    layout, without_node = seen.layout, stranded(seen)
+    if layout.is_resizing:
+        yield "a resize is under way."
+    for index in layout.newest:
+        if index in without_node:
+            yield f"members {index} need another node, and none fits: add one."
+        elif layout.predecessors(index):
+            yield f"members {min(layout.predecessors(index))} are moving to node {layout.nodes[index]:.8}, as {index}."
+        elif seen.must_leave(index):
+            yield f"members {index} have to leave node {layout.nodes[index]:.8}."
+        elif absent := [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]:
+            yield f"not at full strength without {', '.join(absent)}."
+    best = layout
+    while move := _best_move(seen, best):
+        best = best.at({move[0]: move[1].id})
+    now, possible = max(0, seen.tolerance().nodes), planned_tolerance(best, seen.nodes, seen.config).nodes
+    if now < possible:
+        yield f"it tolerates {now} node failures, and this cluster would allow {possible}."
+    elif best != layout:
+        yield "the cluster has better nodes for some members."
+
+
+def why_needed(seen: Observed, node_id: str) -> str:
+    """Return why a drained node may not go yet; empty if it may."""
+    there = {index for index, node in seen.layout.nodes.items() if node == node_id}
+    if not there:
+        return ""
+    if seen.leader is None:
+        return "it has no leader, so its members cannot move"
+    if not there <= set(stranded(seen)):
+        return "its members are still moving"
+    if seen.tolerance(after_drains=True).nodes < 0:
+        return "no other node can take its members, and it cannot do without them"
+    return "its leader is there" if seen.leader in there else ""

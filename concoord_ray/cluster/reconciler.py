@@ -1,0 +1,161 @@
+"""Keep an ensemble's members where they belong: observe, take the next step of ``cluster.placement``, and repeat.
+
+The loop runs in a detached actor, one for each ensemble; calls never depend on it. Each decision is recorded in GCS, by
+compare-and-set, before any actor is started or stopped for it. So the loop may die at any point: the next one reads the
+record and goes on. It forgets only for how long members have been silent.
+
+Only this loop puts sizes into the log. Otherwise a resize could take members back while they are being stopped.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import threading
+import time
+
+import msgspec
+import ray
+
+from concoord_ray.client.client import Client
+from concoord_ray.cluster import actors, placement, records
+from concoord_ray.cluster.placement import Change, HandOver, Layout, Observed, Request, Step
+from concoord_ray.cluster.records import Phase, Plan
+from concoord_ray.cluster.restart import find_homes
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Role
+from concoord_ray.rsm.command import Resize
+
+logger = logging.getLogger(__name__)
+
+#: The pause between rounds; and the shorter one, for ``_BUSY_FOR_S`` after a change.
+_IDLE_S = 1.0
+_BUSY_S = 0.1
+_BUSY_FOR_S = 10.0
+#: Interval of creating actors again that Ray has given up.
+_REVIVE_S = 3.0
+#: Silence of a member on a live node before another node is tried, and for how long that node is then avoided.
+_FAILING_AFTER_S = 30.0
+_AVOID_S = 600.0
+#: Time without a leader before the nodes are asked where the members' data are, and between such scans.
+_SCAN_AFTER_S = 5.0
+_CALL_TIMEOUT_S = 5.0
+
+
+class Reconciler:
+    """The loop of one run of an ensemble."""
+
+    def __init__(self, plan: Plan) -> None:
+        #: Set to begin the next round at once.
+        self.woken = threading.Event()
+        self._plan = plan
+        self._realized: Layout | None = None
+        self._realized_at_s = self._busy_until_s = 0.0
+        self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
+        #: By index and node.
+        self._silent_since_s: dict[tuple[int, str], float] = {}
+        self._failed_at_s: dict[str, float] = {}
+        #: The number of nodes that the autoscaler was asked for, None before the first round.
+        self._requested: int | None = None
+
+    def run(self) -> None:
+        """Reconcile until this actor is killed."""
+        told = ""
+        while True:
+            try:
+                self._round()
+                told = ""
+            except Exception as error:  # Ray raises various errors while its GCS is away, or a member dies.
+                if repr(error) != told:
+                    logger.warning("%r: cannot reconcile now, and tries again: %r", self._plan.name, error)
+                    logger.info("where that happened", exc_info=True)
+                told = repr(error)
+            self.woken.wait(_BUSY_S if time.monotonic() < self._busy_until_s else _IDLE_S)
+            self.woken.clear()
+
+    def _round(self) -> None:
+        plan = self._plan
+        run = records.find_run(plan)
+        if run is None or run.phase is Phase.ENDING:
+            actors.kill(plan.reconciler_name)
+            return
+        layout = run.layout or Layout.first(plan.config)
+        if (layout != self._realized or run.phase is Phase.STARTING) and self._realize(layout) is None:
+            return
+        if run.phase is Phase.STARTING:
+            return
+        seen = self._observe(layout)
+        if (step := placement.next_step(seen)) is not None:
+            self._take(step, layout)
+        if isinstance(step, Change):
+            return
+        self._request_nodes(seen)
+        if len(seen.reports) < len(layout.members(plan.config)) and time.monotonic() > self._realized_at_s + _REVIVE_S:
+            for role, index in self._realize(layout) or ():
+                logger.warning("%r: starting %s %d again: Ray has given it up", plan.name, role, index)
+
+    def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
+        started = actors.realize(self._plan, layout)
+        if started is not None:
+            self._realized, self._realized_at_s = layout, time.monotonic()
+        return started
+
+    def _observe(self, layout: Layout) -> Observed:
+        plan = self._plan
+        members = layout.members(plan.config)
+        reports = actors.describe(plan, members).reports
+        now_s = time.monotonic()
+        has_leader = any(report.is_leader for report in reports.values())
+        silent = {
+            (index, layout.nodes[index]) for role, index in members if has_leader and (role, index) not in reports
+        }
+        self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
+        failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
+        self._failed_at_s = {node: at_s for node, at_s in self._failed_at_s.items() if now_s - at_s < _AVOID_S}
+        self._failed_at_s.update(dict.fromkeys(failing.values(), now_s))
+        seen = Observed(plan.config, layout, actors.find_nodes(self._failed_at_s), reports, failing)
+        if has_leader:
+            self._scan_at_s = now_s + _SCAN_AFTER_S
+        elif plan.config.storage and now_s > self._scan_at_s:
+            homes = find_homes(plan, layout)
+            self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
+            return dataclasses.replace(seen, homes=homes)
+        return seen
+
+    def _take(self, step: Step, layout: Layout) -> None:
+        plan = self._plan
+        if isinstance(step, Change):
+            if records.change_layout(plan, layout, step.layout):
+                logger.warning("%r: %s", plan.name, step.text)
+        elif isinstance(step, HandOver):
+            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=records.NAMESPACE)
+            if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
+                return
+            logger.warning("%r: replica %d hands its leadership to replica %d", plan.name, *step)
+        else:
+            self._log_size(step, layout)
+        self._busy_until_s = time.monotonic() + _BUSY_FOR_S
+        self.woken.set()
+
+    def _log_size(self, request: Request, layout: Layout) -> None:
+        boot = self._plan.boot(Role.CLIENT, 0)
+        client = Client(boot, actors.RayDiscovery(boot), "the reconciler", lambda: True)
+        client.start()
+        try:
+            slot, *size = client.call(Resize(request.acceptors, request.replicas), timeout_s=_CALL_TIMEOUT_S)
+        finally:
+            client.close()
+        logged = msgspec.structs.replace(layout, wanted=Size(*size), resized_slot=slot, request=None)
+        records.change_layout(self._plan, layout, logged)  # This fails only for a later request, which is logged next.
+
+    def _request_nodes(self, seen: Observed) -> None:
+        """Show the autoscaler how many nodes are missing."""
+        count, name = len(placement.stranded(seen)), f"{self._plan.group_name}:request"
+        if count != self._requested:
+            for group in actors.existing([name]):
+                ray.util.remove_placement_group(group)
+            if count:
+                actors.request_nodes(
+                    seen.config, count if seen.config.placement == "STRICT_SPREAD" else 1, seen.nodes, name
+                )
+            self._requested = count

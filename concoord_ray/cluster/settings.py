@@ -1,0 +1,165 @@
+"""Read an ensemble's settings from arguments and from the environment, and compare them with an existing ensemble.
+
+Each field of ``Config`` has a variable: ``CONCOORD_`` and its name in capitals. Arguments come before variables.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+from ray.runtime_env import RuntimeEnv
+
+from concoord_ray import logs
+from concoord_ray.cluster.records import Run
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import Address
+
+_DEFAULTS = Config()
+#: Settings that may change when an ensemble starts from its data: the log's execution does not depend on them.
+_OF_A_RUN = ("placement", "label_selector", "failure_domain", "runtime_env", "registries", "log_to", "log_level")
+_WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
+_LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
+_TERM = re.compile(rf"|!?(?:{_WORD}|in\({_WORD}(?:, ?{_WORD})*\))")
+
+
+def _variable(name: str) -> str:
+    return f"CONCOORD_{name.upper()}"
+
+
+def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the checked settings of the arguments that are not None, and of the variables for all others."""
+    _check_names(arguments)
+    given = {name: _checked(name, value) for name, value in arguments.items() if value is not None}
+    for name in Config.__struct_fields__:
+        text = os.environ.get(_variable(name), "").strip()
+        if text and name not in given and name != "log_level":  # Each process reads CONCOORD_LOG_LEVEL for itself.
+            given[name] = parse(name, text, _variable(name))
+    return given
+
+
+def parse(name: str, text: str, source: str) -> Any:
+    """Return the value of a setting from the text of a variable or option. Raises ConfigurationError."""
+    kind = type(getattr(_DEFAULTS, name))
+    try:
+        if name == "label_selector" and not text.startswith("{"):
+            value = dict(term.strip().split("=") for term in re.split(r",(?![^(]*\))", text))
+        else:
+            value = json.loads(text) if kind is dict else kind(text)
+    except ValueError as error:
+        wanted = {int: "a whole number", float: "a number"}.get(kind, "a JSON object")
+        wanted += ", or terms such as disk=ssd,zone=in(a,b)" if name == "label_selector" else ""
+        raise ConfigurationError(f"{source}={text!r}: give {wanted}.") from error
+    try:
+        return _checked(name, value)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{source}: {error}") from error
+
+
+def config_of(**settings: Any) -> Config:
+    """Return these settings, with defaults for the rest. Raises ConfigurationError."""
+    _check_names(settings)
+    return Config(**{name: _checked(name, value) for name, value in settings.items()})
+
+
+def _check_names(settings: Mapping[str, Any]) -> None:
+    if unknown := sorted(settings.keys() - set(Config.__struct_fields__)):
+        raise ConfigurationError(
+            f"init() has no setting {', '.join(unknown)}. The settings are: {', '.join(Config.__struct_fields__)}."
+        )
+
+
+def _checked(name: str, value: Any) -> Any:
+    """Return a setting as ``Config`` has it."""
+    kind = type(getattr(_DEFAULTS, name))
+    if name == "storage":
+        return _directory(value)
+    if name == "log_to" and value:
+        return str(Address.parse(str(value), logs.DEFAULT_PORT))
+    if name == "log_level" and value:
+        logs.level_of(str(value))
+    if (kind is float and type(value) is int) or (kind is dict and isinstance(value, Mapping)):
+        value = kind(value)
+    if type(value) is not kind:
+        raise ConfigurationError(f"{name}={value!r}: give a value of type {kind.__name__}.")
+    if name == "failure_domain" and value and not _LABEL.fullmatch(value):
+        raise ConfigurationError(f"{name}={value!r}: give the name of a label, such as 'ray.io/availability-zone'.")
+    if name == "label_selector" and not all(map(_is_condition, value, value.values())):
+        raise ConfigurationError(f"{name}={value!r}: give labels, each with 'a', '!a', 'in(a,b)' or '!in(a,b)'.")
+    return _runtime_env(value) if name == "runtime_env" else value
+
+
+def _is_condition(label: Any, term: Any) -> bool:
+    return isinstance(label, str) and isinstance(term, str) and bool(_LABEL.fullmatch(label) and _TERM.fullmatch(term))
+
+
+def _runtime_env(value: dict[str, Any]) -> Any:
+    try:
+        plain = json.loads(json.dumps(value, default=os.fspath))
+        RuntimeEnv(**plain)
+    except Exception as error:  # Ray's checks raise various errors, also those of jsonschema.
+        raise ConfigurationError(f"runtime_env: give what Ray takes, as plain data and paths: {error}") from error
+
+    def absolute(path: Any) -> Any:
+        return str(Path(path).absolute()) if isinstance(path, str) and Path(path).exists() else path
+
+    paths = {key: absolute(plain[key]) for key in ("working_dir", "pip", "uv", "conda") if key in plain}
+    return plain | paths | ({"py_modules": list(map(absolute, plain["py_modules"]))} if plain.get("py_modules") else {})
+
+
+def _directory(storage: Any) -> str:
+    if storage in (None, ""):
+        return ""
+    if not isinstance(storage, (str, Path)):
+        raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or '' to keep all in memory.")
+    storage = str(storage)
+    if "://" in storage:
+        raise ConfigurationError(f"storage={storage!r}: give a directory on the disk of every node, not an address.")
+    return str(Path(storage).expanduser().absolute())
+
+
+def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
+    """Raise ConfigurationError if settings contradict an ensemble. A size may be its first or its present one."""
+    name, differences = run.plan.name, []
+    size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
+    for setting, value in given.items():
+        first = getattr(run.plan.config, setting)
+        if value not in (first, size.get(setting, first)):
+            text = f"{setting}={size.get(setting, first)!r}, not {value!r}"
+            text = "another runtime_env" if setting == "runtime_env" else text  # It may have secrets.
+            differences.append(text + (f" (see {_variable(setting)})" if _variable(setting) in os.environ else ""))
+    if differences:
+        raise ConfigurationError(
+            f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
+            f"it as it is. resize() changes its size; backup() and recover(source=...) keep its state under other "
+            f"settings; concoord.shutdown({name!r}) stops it, and loses what it has only in memory."
+        )
+
+
+def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
+    """Return a run found on disks, with the given settings. Raises ConfigurationError if they cannot change."""
+    config = replace(run.plan.config, **{name: value for name, value in given.items() if name in _OF_A_RUN})
+    layout = run.layout and run.layout.sized(run.layout.size, config)
+    run = replace(run, plan=replace(run.plan, config=config), layout=layout)
+    # Its size is in its log, which nobody can read yet.
+    check_agreement(run, {name: value for name, value in given.items() if name not in ("acceptors", "replicas")})
+    return run
+
+
+def check_implicit_start(name: str) -> None:
+    """Raise ConfigurationError if the environment forbids that the first use of an ensemble starts it."""
+    variable = _variable("implicit_start")
+    text = os.environ.get(variable, "").strip()
+    if text.lower() in ("0", "false", "no", "off"):
+        raise ConfigurationError(
+            f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={text} forbids to start one "
+            f"here. Wait for it with 'concoord status --wait-ready', or start it with 'concoord init'."
+        )
+    if text.lower() not in ("", "1", "true", "yes", "on"):
+        raise ConfigurationError(f"{variable}={text!r}: give 0 or 1.")
