@@ -34,12 +34,35 @@ _BUSY_S = 0.1
 _BUSY_FOR_S = 10.0
 #: Interval of creating actors again that Ray has given up.
 _REVIVE_S = 3.0
-#: Silence of a member on a live node before another node is tried, and for how long that node is then avoided.
-_FAILING_AFTER_S = 30.0
-_AVOID_S = 600.0
+#: Silence of a member on a live node before another node is tried. That node is then avoided for as long, and for twice
+#: as long after each further failure.
+_FAILING_AFTER_S = 60.0
 #: Time without a leader before the nodes are asked where the members' data are, and between such scans.
 _SCAN_AFTER_S = 5.0
 _CALL_TIMEOUT_S = 5.0
+
+
+class Failures:
+    """Tracks members that stay silent on live nodes, and the nodes to avoid because of that."""
+
+    def __init__(self) -> None:
+        self._silent_since_s: dict[tuple[int, str], float] = {}
+        #: By node: when members last failed there, and for how long it is avoided.
+        self._failed: dict[str, tuple[float, float]] = {}
+
+    def update(self, silent: set[tuple[int, str]], now_s: float) -> set[int]:
+        """Take index and node of the members that do not answer now; return the indices that have not for long."""
+        self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
+        failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
+        self._failed = {node: (at_s, for_s) for node, (at_s, for_s) in self._failed.items() if now_s < at_s + 4 * for_s}
+        for node in failing.values():
+            at_s, for_s = self._failed.get(node, (now_s, _FAILING_AFTER_S))
+            self._failed[node] = now_s, for_s if now_s < at_s + for_s else 2 * for_s
+        return set(failing)
+
+    def avoided(self, now_s: float) -> set[str]:
+        """Return the nodes that get members only if no other can."""
+        return {node for node, (at_s, for_s) in self._failed.items() if now_s < at_s + for_s}
 
 
 class Reconciler:
@@ -52,9 +75,7 @@ class Reconciler:
         self._realized: Layout | None = None
         self._realized_at_s = self._busy_until_s = 0.0
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
-        #: By index and node.
-        self._silent_since_s: dict[tuple[int, str], float] = {}
-        self._failed_at_s: dict[str, float] = {}
+        self._failures = Failures()
         #: The number of nodes that the autoscaler was asked for, None before the first round.
         self._requested: int | None = None
 
@@ -109,11 +130,8 @@ class Reconciler:
         silent = {
             (index, layout.nodes[index]) for role, index in members if has_leader and (role, index) not in reports
         }
-        self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
-        failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
-        self._failed_at_s = {node: at_s for node, at_s in self._failed_at_s.items() if now_s - at_s < _AVOID_S}
-        self._failed_at_s.update(dict.fromkeys(failing.values(), now_s))
-        seen = Observed(plan.config, layout, actors.find_nodes(self._failed_at_s), reports, failing)
+        failing = self._failures.update(silent, now_s)
+        seen = Observed(plan.config, layout, actors.find_nodes(self._failures.avoided(now_s)), reports, failing)
         if has_leader:
             self._scan_at_s = now_s + _SCAN_AFTER_S
         elif plan.config.storage and now_s > self._scan_at_s:
