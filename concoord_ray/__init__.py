@@ -46,7 +46,13 @@ from concoord_ray.errors import (
 
 if TYPE_CHECKING:
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated
+    from concoord_ray.decorator import (
+        ArgumentsIgnored,
+        EditedClassWarning,
+        LibraryMismatch,
+        ReplicatedClass,
+        replicated,
+    )
     from concoord_ray.determinism import NondeterminismWarning
     from concoord_ray.ensemble import (
         Ensemble,
@@ -123,6 +129,7 @@ __all__ = [
     "FrameTooLarge",
     "Handle",
     "JobManager",
+    "LibraryMismatch",
     "LifoQueue",
     "Lock",
     "Log",
@@ -185,7 +192,7 @@ __all__ = [
 _HOMES = {
     name: module
     for module, *names in (
-        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated"),
+        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "LibraryMismatch", "ReplicatedClass", "replicated"),
         ("determinism", "NondeterminismWarning"),
         (
             "ensemble",

@@ -7,6 +7,7 @@ methods and elsewhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``M
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import inspect
 import sys
@@ -17,7 +18,8 @@ from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast, overload
 from weakref import WeakKeyDictionary, WeakSet
 
 from concoord_ray.client.calls import current_owner
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
+from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.refs import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
@@ -95,6 +97,7 @@ class ReplicatedClass(Generic[P, H_co]):
         attachment = attach_or_init(self._ensemble)
         given = resolved(args, kwargs)
         creation = self._creation(*given)
+        _warn_of_libraries(attachment, self._cls)
         info: ObjectInfo = attachment.client.call(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
@@ -103,6 +106,8 @@ class ReplicatedClass(Generic[P, H_co]):
         attachment = attachment_to(self._ensemble)
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given)
+        if _compared.get(self._cls) != attachment.plan.run_id:
+            await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
         info: ObjectInfo = await attachment.client.call_async(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
@@ -271,6 +276,25 @@ def _warn(text: str, category: type[Warning]) -> None:
     while frame.f_back is not None and frame.f_globals.get("__name__") == __name__:
         frame, depth = frame.f_back, depth + 1
     warnings.warn(text, category, stacklevel=depth)
+
+
+class LibraryMismatch(UserWarning):
+    """A replicated class uses a library that the members lack, or have in another version than this process."""
+
+
+#: The run whose libraries were last compared with those of each class.
+_compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
+    plan = attachment.plan
+    if _compared.get(cls) != plan.run_id and not is_forked() and (found := differing_libraries(plan, cls)):
+        text = (
+            f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
+            f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."
+        )
+        _warn(text, LibraryMismatch)
+    _compared[cls] = plan.run_id
 
 
 class ArgumentsIgnored(UserWarning):

@@ -42,6 +42,7 @@ setup_commands:
   - test -x ~/concoord_env/bin/python || python3 -m venv ~/concoord_env
   - ~/concoord_env/bin/python -m pip install -c ~/concoord_src/constraints.txt 'ray[default]' ~/concoord_src
   - grep -qs concoord_env ~/.bashrc || echo 'export PATH=$HOME/concoord_env/bin:$PATH' >> ~/.bashrc
+  - grep -qs deploy/settings.sh ~/.bashrc || echo 'source ~/concoord_src/deploy/settings.sh' >> ~/.bashrc
 
 head_start_ray_commands:
   - ray stop

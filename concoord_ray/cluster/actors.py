@@ -500,6 +500,8 @@ def realize(plan: Plan, layout: Layout) -> list[tuple[Role, int]] | None:
     placed = {index: _group(*groups[index][:2]) for index in {index for _, index in missing}}
     # All others look for the registries, and replicas take longer to start than acceptors.
     started = [member for member in reversed(layout.members(plan.config)) if member in missing]
+    if any(role is Role.REGISTRY for role, _ in kept):  # Votes come first then: their old node may have little time.
+        started.reverse()
     for role, index in started:
         _create_role(plan, role, index, placed[index])
     return started

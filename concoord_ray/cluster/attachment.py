@@ -27,8 +27,9 @@ import ray
 from concoord_ray.client import calls
 from concoord_ray.client.calls import SubmittedCall
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import environment, records
+from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, gateway_index
+from concoord_ray.cluster.environment import gateway_on
 from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.cluster.ray_private import worker_id as ray_worker_id
 from concoord_ray.cluster.records import Plan
@@ -82,7 +83,7 @@ class Attachment:
         #: Numbers this process's calls at the gateway, which keeps them in order.
         self.orders = itertools.count()
         # Started even if ``.remote()`` is never called: the gateway notices when this process dies.
-        self._gateway: Any = environment.gateway_on(plan, node_id) if inherited is None else None
+        self._gateway: Any = gateway_on(plan, node_id) if inherited is None else None
 
     def is_usable(self) -> bool:
         """Return whether calls can be made over it."""
@@ -193,6 +194,11 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
             known.client.close()
         made = _attachments[name] = Attachment(plan, worker_id, directory, node_id)
         return made
+
+
+def is_forked() -> bool:
+    """Return whether this process was forked from an attached one, and so must not ask Ray."""
+    return bool(_parents)
 
 
 def _is_meant(plan: Plan, ensemble: str | None, run_id: str | None) -> bool:

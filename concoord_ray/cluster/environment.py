@@ -9,15 +9,20 @@ If the cluster does not have this package, the members get as little of the job'
 
 from __future__ import annotations
 
+import dis
+import functools
+import gc
 import importlib.metadata
 import importlib.util
+import inspect
 import logging
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import msgspec
@@ -27,8 +32,7 @@ from concoord_ray.cluster import actors
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Role
-
-logger = logging.getLogger(__name__)
+from concoord_ray.rsm.classes import goes_by_value
 
 _PACKAGE = Path(__file__).parents[1]
 #: The fields of a ``runtime_env`` that install libraries.
@@ -38,6 +42,8 @@ _OF_THE_JOB = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
 _LEAST_LAUNCH_S = 10.0
+#: Objects through which a class reaches more of its code.
+_HOLDERS = (CellType, classmethod, staticmethod, property)
 
 
 def _job_environment() -> dict[str, Any]:
@@ -135,3 +141,66 @@ def launch() -> None:
         finally:
             ray.shutdown()
     sys.exit(f"{failure}. Install concoord_ray on every node, or name it in init(runtime_env=...).")
+
+
+# Libraries.
+
+
+def differing_libraries(plan: Plan, cls: type) -> list[str]:
+    """Return a text for each library that a class uses, and that the members lack or have in another version."""
+    if is_inheritable(plan):
+        return []
+    here = {module: version for module, version in versions_of(libraries_of(cls)).items() if version is not None}
+    there = _ask(plan, "versions_of", sorted(here)) if here else {}
+    return [
+        f"{module} is {here[module]} here, and {version or 'missing'} on the members"
+        for module, version in there.items()
+        if version != here[module]
+    ]
+
+
+def versions_of(modules: Iterable[str]) -> dict[str, str | None]:
+    """Return the version of each top-level module in this process's environment, None if it has no such module."""
+
+    def version_of(module: str) -> str | None:
+        if module not in sys.modules and importlib.util.find_spec(module) is None:
+            return None
+        names = sorted(set(_distributions().get(module, ())))
+        return ", ".join(map(importlib.metadata.version, names)) or "present"
+
+    return {module: version_of(module) for module in modules}
+
+
+_distributions = functools.cache(importlib.metadata.packages_distributions)
+
+
+def libraries_of(cls: type) -> set[str]:
+    """Return the top-level modules that replicas import to run a class, except Python's own and this package."""
+    modules: set[str] = set()
+    seen: dict[int, Any] = {}
+    pending: list[Any] = [cls]
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if not isinstance(value, (type, FunctionType, ModuleType)):
+            wrapped = (inspect.getattr_static(value, name, None) for name in ("__wrapped__", "func"))
+            pending += [type(value), *wrapped, *(gc.get_referents(value) if isinstance(value, _HOLDERS) else ())]
+        elif not goes_by_value(value):
+            modules.add(value.__name__ if isinstance(value, ModuleType) else value.__module__ or "")
+        elif isinstance(value, FunctionType):
+            code = list(_instructions(value.__code__))
+            modules.update(each.argval for each in code if each.opname == "IMPORT_NAME")
+            pending += [value.__globals__.get(each.argval) for each in code if each.opname == "LOAD_GLOBAL"]
+            pending += value.__closure__ or ()
+        else:
+            pending += [*getattr(value, "__bases__", ()), *(v for k, v in vars(value).items() if k != "__loader__")]
+    return {name.partition(".")[0] for name in modules} - {*sys.stdlib_module_names, _PACKAGE.name, ""}
+
+
+def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _instructions(constant)

@@ -107,6 +107,7 @@ def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network) ->
         status = wait_until_healthy(head)
         assert "a majority of acceptors votes" in follow(look)
         assert "visits: 1" in follow(use)
+        assert "CONCOORD_IMPLICIT_START=0" in follow("ray exec deploy/ray-cluster.yaml env")
 
         lost = next(address for address in WORKERS if address in members(status))
         network.off(lost)

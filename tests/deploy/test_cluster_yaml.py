@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from concoord_ray.cli import make_parser
+from concoord_ray.cluster.settings import config_of, with_environment
 from tests.ray_private import launcher_config, launcher_schema, ray_start_options
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -75,13 +76,16 @@ def test_ray_start_accepts_the_options_of_the_file() -> None:
     assert ray_start_options(worker)["address"] == "$RAY_HEAD_IP:6379"
 
 
-def test_the_cluster_has_a_spare_node_for_its_ensemble() -> None:
+def test_the_cluster_has_a_spare_node_for_its_ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     script = (ROOT / "deploy" / "start-ensemble.sh").read_text().replace("\\\n", "")
     (words,) = arguments(re.findall(r"^exec .*", script, re.MULTILINE), "concoord init")
     options = make_parser().parse_args(["init", *words])
     nodes = 1 + len(config()["provider"]["worker_ips"])
-    assert options.placement == "STRICT_SPREAD"
-    assert options.acceptors == options.replicas == options.wait_for_nodes == 3
+    for name, value in re.findall(r"^export (\w+)=(.*)", (ROOT / "deploy" / "settings.sh").read_text(), re.MULTILINE):
+        monkeypatch.setenv(name, value)
+    settings = config_of(**with_environment({}))
+    assert (settings.placement, settings.storage) == ("STRICT_SPREAD", str(Path.home() / "concoord_data"))
+    assert settings.acceptors == settings.replicas == options.wait_for_nodes == 3
     assert nodes > options.wait_for_nodes, "there is no spare"
 
 

@@ -126,7 +126,7 @@ class Nodes:
         texts = [path.read_text() for path in self.root.glob("session_latest/logs/worker-*.err")]
         return [line for text in texts if ":actor_name:ReconcilerActor" in text for line in text.splitlines()]
 
-    def _start(self, options: Sequence[str], volume: str, env: Mapping[str, str]) -> Node:
+    def _start(self, options: Sequence[str], volume: str, env: Mapping[str, str], attempts: int = 3) -> Node:
         mark = f"{self.root.name}-{len(self._started)}"
         volume = volume or str(self.root / f"volume-{len(self._started)}")
         Path(volume).mkdir(exist_ok=True)
@@ -142,6 +142,9 @@ class Nodes:
             )
         self._started.append(Node("", process, mark, volume))
         until(lambda: process.poll() is not None or "block forever" in log.read_text(), 120)
+        if process.poll() is not None and attempts > 1:  # Nodes of one host may draw the same port.
+            _end(self._started[-1])
+            return self._start(options, volume, env, attempts - 1)
         assert process.poll() is None, log.read_text()
         return self._started[-1]
 

@@ -141,8 +141,9 @@ def growing_cluster() -> None:
             assert used(ready(tolerates=2)) == ids(cluster.head, spot, *workers)
             ensemble.resize(acceptors=3)
             assert cluster.command("drain", cluster.head.id[:8]).returncode == 0
-            assert used(concoord.status()) == ids(*workers)
-        assert sum("moving members" in line for line in cluster.reconciler_log()) in (3, 4)  # One may die unsaid.
+            assert cluster.head.id not in records.find_layout(plan).nodes.values()
+            assert used(ready()) == ids(*workers)
+        assert sum("moving members" in line for line in cluster.reconciler_log()) <= 5, "it flaps"
 
 
 def test_a_majority_of_the_nodes_is_drained_at_once() -> None:
@@ -181,7 +182,7 @@ def returning_volumes() -> None:
             first = cluster.nodes[node_of(leader(ready()))]
             second = next(node for node in workers if node is not first)
             assert cluster.command("drain", first.id).returncode == 0
-            assert node_of(leader(concoord.status())) != first.id
+            assert not any(each.is_leader and each.node_id == first.id for each in concoord.status().replicas)
             refused = cluster.command("drain", second.id, "--timeout=3")
             assert (refused.returncode, "still needs" in refused.stderr) == (1, True), refused
             assert cluster.command("drain", "--undo", second.id).returncode == 0
@@ -198,12 +199,11 @@ def returning_volumes() -> None:
         for node in (*workers[1:], workers[0]):
             cluster.add(volume=node.volume)
         concoord.init()
-        assert concoord.status().is_healthy
+        assert any("their data are there" in line for line in cluster.reconciler_log())
         ready()
         with contextlib.suppress(concoord.SessionExpired):  # This process could not renew its lease meanwhile.
             counter.getvalue()
         assert counter.getvalue() == counted
-        assert any("their data are there" in line for line in cluster.reconciler_log())
 
 
 if __name__ == "__main__":

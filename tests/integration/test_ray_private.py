@@ -26,7 +26,6 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 #: Removes Ray's private names. Python runs ``sitecustomize.py`` first in every process that has it on its path.
 TAKE_AWAY = '''
 import ray
-from ray.util.placement_group import placement_group
 
 from concoord_ray.cluster import ray_private
 
@@ -40,14 +39,9 @@ class Public:
         return getattr(ray, name)
 
 
-def public_group(bundles, strategy="PACK", name="", lifetime=None, bundle_label_selector=None):
-    return placement_group(bundles, strategy, name, lifetime, bundle_label_selector=bundle_label_selector)
-
-
 ray_private.ray = Public()
 ray_private._find = lambda module, path: None
 ray_private._LOOP = None
-ray_private.placement_group = public_group
 '''
 
 
@@ -102,7 +96,7 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 @pytest.fixture
 def _public(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove every private name from this process, until the test ends."""
-    for name in ("ray", "_find", "_LOOP", "placement_group"):
+    for name in ("ray", "_find", "_LOOP"):
         monkeypatch.setattr(ray_private, name, getattr(ray_private, name))
     exec(TAKE_AWAY, {})
 
