@@ -21,6 +21,7 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)))
     attachment = SimpleNamespace(client=client, plan=SimpleNamespace(ensemble="here"))
     monkeypatch.setattr(decorator, "attach_or_init", lambda _: attachment)
+    monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
 
 
 def gpus(*args: Any, **kwargs: Any) -> Any:

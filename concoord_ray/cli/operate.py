@@ -51,6 +51,8 @@ _NODE_CHARACTERS = 8
 _TASK_CHARACTERS = 16
 
 _CONNECT_TIMEOUT_S = 5.0
+#: How long ``init`` lets members catch up, before it warns of those that are missing.
+_SETTLING_S = 15.0
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -135,7 +137,10 @@ def _init(options: argparse.Namespace) -> int:
         f"registries {config.registries}, placement {config.placement}"
         f"{f', storage {config.storage}' if config.storage else ''}."
     )
-    for warning in started.status().warnings:
+    until_s = min(until_s, time.monotonic() + _SETTLING_S)
+    while (warnings := started.status().warnings) and time.monotonic() < until_s:
+        time.sleep(_NODE_POLL_INTERVAL_S)
+    for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
     return 0
 

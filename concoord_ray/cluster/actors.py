@@ -37,7 +37,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Role, View
+from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
 from concoord_ray.roles.node import exit_broken
 from concoord_ray.storage.durable import retire_data
@@ -354,7 +354,8 @@ class RoleActor:
         run = await asyncio.to_thread(records.find_run, Plan.of(boot))
         if run is None or run.layout is None:
             return
-        indices = [index for role, index in run.layout.members(boot.config) if role is boot.role]
+        replaced = {old for new in run.layout.newest for old in range(position_of(new), new, SUCCESSOR_STEP)}
+        indices = {boot.index, *replaced} - {index for role, index in run.layout.members(boot.config) if role is boot.role}
         try:
             await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
         except StorageError as error:  # Nobody needs these data.

@@ -418,15 +418,15 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
     return aside
 
 
-def retire_data(root: Path, role: Role, kept: Collection[int]) -> None:
-    """Set aside the directories in ``root`` of a role's members that are not ``kept``, except those in use.
+def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
+    """Set aside the directories in ``root`` of a role's members with these indices, except those in use.
 
     Only the last few stay, since every move leaves one. Raises ``StorageError``.
     """
     with machine_faults(root):
         for directory in sorted(root.glob(f"{role}-*")):
             found = re.fullmatch(rf"{role}-(\d+)(\.\d+)?", directory.name)
-            if found is not None and int(found[1]) not in kept and not is_locked(directory):
+            if found is not None and int(found[1]) in indices and not is_locked(directory):
                 set_aside(directory, "retired")
         retired = sorted(root.glob(f"{role}-*.retired-*"), key=lambda path: path.stat().st_ctime_ns)
         for directory in retired[:-_KEPT_ASIDE]:

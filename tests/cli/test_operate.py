@@ -130,6 +130,12 @@ def test_each_member_has_a_line_with_its_state() -> None:
     assert lines_of(STATUS, "gateway")[0].startswith("gateway serves 01234567")
 
 
+def test_the_status_says_how_many_nodes_may_fail() -> None:
+    status = dataclasses.replace(STATUS, tolerates_node_failures=1, warnings=("a resize is under way.",))
+    assert "Node failures tolerated: 1.\nWarning: a resize is under way." in status_as_text(status)
+    assert (STATUS.is_ready, status.is_ready) == (True, False)
+
+
 def test_the_columns_are_aligned() -> None:
     lines = [line for line in status_as_text(STATUS).splitlines()[1:] if ":" not in line.partition("  ")[0]]
     at = lines[0].index("NODE")
@@ -138,7 +144,7 @@ def test_the_columns_are_aligned() -> None:
 
 def test_json_has_every_field_by_its_name() -> None:
     told = json.loads(json.dumps(status_as_plain(STATUS)))
-    said = {"has_quorum", "has_diverged", "problem", "faults"}
+    said = {"has_quorum", "has_diverged", "is_ready", "problem", "faults"}
     assert set(told) == {field.name for field in dataclasses.fields(EnsembleStatus)} | said
     assert set(told["leader"]) == {field.name for field in dataclasses.fields(MemberStatus)} | {"state"}
     assert told["leader"]["address"] == "192.0.2.1:4001"

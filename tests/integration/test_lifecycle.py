@@ -19,7 +19,9 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
 def test_init_again_attaches_and_the_first_settings_hold(own_ensemble: MakeEnsemble) -> None:
     first = own_ensemble(acceptors=1, replicas=2)
-    second = own_ensemble(acceptors=3, replicas=3, session_ttl_s=99)
+    with pytest.raises(concoord.ConfigurationError, match=r"session_ttl_s=10\.0, not 99"):
+        own_ensemble(session_ttl_s=99)
+    second = own_ensemble()
     assert second.id == first.id
     assert second.config == first.config
     assert second.config.replicas == 2
@@ -62,7 +64,7 @@ def test_shutdown_leaves_nothing_behind(own_ensemble: MakeEnsemble) -> None:
     ensemble.shutdown()
     assert actors.actor_names(plan) == []
     assert records.find_plan(ensemble.name) is None
-    assert plan.group_name not in {group["name"] for group in _live_groups()}
+    assert not any(plan.has_group(str(group["name"])) for group in _live_groups())
     concoord.shutdown(ensemble.name)  # A second shutdown does nothing.
 
 

@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.errors import StorageFailed
+from concoord_ray.paxos.messages import Role
+from concoord_ray.storage.durable import retire_data
+from concoord_ray.storage.files import DirectoryLock
 from concoord_ray.storage.files import DirectoryLock, open_furthest, places_of, taken
 
 
@@ -75,3 +78,14 @@ def test_directories_of_other_members_and_set_aside_ones_are_ignored(own: Path) 
     for name in ("acceptor-1.corrupt-1", "acceptor-10", "acceptor-1.2"):
         own.with_name(name).mkdir()
     assert [place.directory.name for place in places_of(own)] == ["acceptor-1", "acceptor-1.2"]
+
+
+def test_data_of_former_members_are_set_aside_and_do_not_pile_up(tmp_path: Path) -> None:
+    for index in range(0, 1000, 100):
+        (tmp_path / f"acceptor-{index}").mkdir()
+    (tmp_path / "replica-100").mkdir()
+    in_use = DirectoryLock(tmp_path / "acceptor-0")
+    retire_data(tmp_path, Role.ACCEPTOR, range(900))
+    in_use.release()
+    assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {"acceptor-0", "acceptor-900", "replica-100"}
+    assert 0 < len(list(tmp_path.glob("*.retired-1"))) < 5
