@@ -32,6 +32,7 @@ SUBCOMMANDS = {
     "inspect": "operate",
     "resume": "operate",
     "resize": "operate",
+    "drain": "operate",
     "backup": "operate",
     "recover": "operate",
     "kill-session": "operate",
