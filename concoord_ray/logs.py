@@ -267,7 +267,8 @@ class ProcessLog:
     def __init__(self, source: str, *, level: str = "", log_to: str = "") -> None:
         """Start logging. ``source`` describes this process. If ``level`` is empty, $CONCOORD_LOG_LEVEL counts.
 
-        A wrong value in the environment is only logged, since the process has to start.
+        ``log_to`` gets INFO lines even if the console does not show them. A wrong value in the environment is only
+        logged, since the process has to start.
         """
         self._encoder = _Encoder(source)
         self._recent = _Recent(self._encoder)
@@ -287,7 +288,7 @@ class ProcessLog:
         if wrong:
             logger.warning("%s: %s", LEVEL_VARIABLE, wrong)
         if log_to:
-            self.send_to(log_to, logging.getLevelName(self._level), gives_up=False)
+            self.send_to(log_to, logging.getLevelName(_package.level), gives_up=False)
 
     def send_to(self, where: str, level: str = "INFO", *, gives_up: bool = True) -> None:
         """Also send the log to a ``LogReceiver``, beginning with recent lines. Repeated calls are harmless.

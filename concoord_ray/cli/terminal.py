@@ -35,7 +35,7 @@ import tempfile
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -201,11 +201,11 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect(found.ray_address)
         ending.catch()  # Ray has set its own handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
-        with _membership(plan, role, may_add=found is not None) as terminal:
+        with _membership(plan, role, may_add=found is not None) as terminal, _show_log(terminal, options) as send_log:
             if cls is not None:
                 _create_object(cls, options.objectname)
             tickets.offer(plan.name, options.objectname if found is None else found.object_name)
-            with _watch(terminal, tickets, options, ending):
+            with _watch(terminal, tickets, send_log, ending):
                 say(f"{role} {terminal.index} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
                 reason = ending.wait()
     if reason:
@@ -372,12 +372,30 @@ class _Tickets:
 
 
 @contextlib.contextmanager
-def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, ending: _Ending) -> Iterator[None]:
-    """Show the member's log, keep this terminal's address listed, and follow recoveries and resizes of the ensemble."""
-    name, formatter = terminal.plan.name, logging.Formatter(_LOG_FORMAT)
+def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Callable[[], None]]:
+    """Have the member send its log here and to ``-l``, before any call is served. Yield a function that asks again."""
+    formatter = logging.Formatter(_LOG_FORMAT)
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     receiver = LogReceiver(here, 0, lambda record: say(formatter.format(record)))
     receivers, level = [str(receiver.address), *filter(None, [options.logger])], "DEBUG" if options.debug else "INFO"
+
+    def send_log() -> None:
+        if terminal.index is not None:
+            actors.send_log(terminal.plan, (terminal.role, terminal.index), receivers, level)
+
+    with contextlib.closing(receiver):
+        try:
+            send_log()
+        except (ValueError, ray.exceptions.RayError) as error:
+            say(f"The log of {terminal.role} {terminal.index} is shown once it answers ({type(error).__name__}).")
+        yield send_log
+
+
+@contextlib.contextmanager
+def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], ending: _Ending) -> Iterator[None]:
+    """Keep this terminal's address listed, and follow restarts of the member, recoveries and resizes."""
+    name = terminal.plan.name
+    here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     is_over = threading.Event()
 
     def look() -> None:
@@ -388,7 +406,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, e
         elif terminal.index is not None:
             if terminal.index != shown:
                 say(f"{terminal.role} {shown} has left. This terminal goes on with {terminal.role} {terminal.index}.")
-            actors.send_log(terminal.plan, (terminal.role, terminal.index), receivers, level)
+            send_log()
             tickets.renew()
 
     def keep_looking() -> None:
@@ -415,7 +433,6 @@ def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, e
     finally:
         is_over.set()
         listing.close()
-        receiver.close()
 
 
 class _Ending:

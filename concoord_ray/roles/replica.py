@@ -29,6 +29,7 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.apply import ApplyThread, find_crash_guard
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.monitor import log_slots
 from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, PoisonSlot, begin_again_if_free
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.rsm.codec import ChunkedBytes
@@ -376,6 +377,8 @@ class ReplicaRole:
         if service is None:
             return
         if applied is not None:
+            if logger.isEnabledFor(logging.DEBUG):
+                log_slots(service.replica, service.applied_slot, applied.next_slot)
             service.executed(applied, time.monotonic())
         for reply in reads:
             service.answer(reply)

@@ -35,9 +35,7 @@ def test_a_restarted_member_continues_to_send_its_log(own_ensemble: MakeEnsemble
     def sources(role: str) -> set[str]:
         return {record.source for record in records if record.source.startswith(f"{role} of logged, ")}  # type: ignore[attr-defined]
 
-    ensemble = own_ensemble(
-        "logged", replicas=2, acceptors=1, log_to=f"127.0.0.1:{receiver.address.port}", log_level="INFO"
-    )
+    ensemble = own_ensemble("logged", replicas=2, acceptors=1, log_to=f"127.0.0.1:{receiver.address.port}")
     for role in ("replica 0", "replica 1", "acceptor 0", "registry 0"):
         wait_until(lambda role=role: sources(role))  # type: ignore[misc]
     victim = ensemble.status().replicas[1].pid

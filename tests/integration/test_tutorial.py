@@ -175,3 +175,15 @@ def test_the_tutorial_prints_what_it_says(terminals: Terminals, logdaemon: tuple
     assert second.end(signal.SIGINT) == 0
     assert records.find_plan(NAME) is None
     assert (terminals.directory / "data" / NAME).is_dir(), "the next replica -w goes on from there"
+
+
+def test_the_log_daemon_and_the_terminal_show_the_start_and_the_first_slots(terminals: Terminals) -> None:
+    port, log_port = free_port(), free_port()
+    daemon = terminals.type("logdaemon", "-p", str(log_port))
+    replica = terminals.type("replica", "-o", NAME, "-p", str(port), "-l", f"127.0.0.1:{log_port}", "-d")
+    begin = ("from semaphoreproxy import Semaphore", f's = Semaphore("127.0.0.1:{port}")')
+    assert terminals.python(*begin, "s.acquire()", "s.release()").finish() == ["True"]
+    for terminal in (replica, daemon):
+        for line in ("listens on", "is in view 0", "leads", r"slot \d+: .*acquire\(\)", r"slot \d+: .*release\(\)"):
+            find_line(terminal, f"replica0.* {line}")
+    assert replica.end(signal.SIGINT) == 0
