@@ -17,7 +17,7 @@ import socketserver
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -28,6 +28,7 @@ import msgspec
 from concoord_ray import ensemble
 from concoord_ray.cli.operate import add_limit, connect, existing_plan, status_as_plain
 from concoord_ray.cluster.members import EnsembleStatus
+from concoord_ray.cluster.records import Event, find_events
 from concoord_ray.errors import ConfigurationError
 
 _PAGE = Path(__file__).with_name("web.html").read_text(encoding="utf-8")
@@ -71,7 +72,8 @@ def run(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
-    state = PageData(options.name, partial(ensemble.status, options.name), partial(_uses, options.name, options.limit))
+    status, uses = partial(ensemble.status, options.name), partial(_uses, options.name, options.limit)
+    state = PageData(options.name, status, uses, partial(find_events, options.name))
     with Server(options.listen, options.port, state) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
         if not server.is_local:
@@ -116,11 +118,17 @@ class Observer:
 
 
 class PageData:
-    """The page's data. Status and uses are queried separately: only the status is available without a leader."""
+    """The page's data. The uses are queried separately, since they are not available without a leader."""
 
-    def __init__(self, name: str, status: Callable[[], EnsembleStatus], uses: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        name: str,
+        status: Callable[[], EnsembleStatus],
+        uses: Callable[[], Any],
+        events: Callable[[], Sequence[Event]],
+    ) -> None:
         self._name = name
-        self._status = Observer(lambda: status_as_plain(status()))
+        self._status = Observer(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
         self._uses = Observer(uses)
 
     def as_json(self) -> bytes:

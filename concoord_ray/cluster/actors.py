@@ -26,6 +26,7 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from concoord_ray.cluster import records
+from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.ray_private import group_near
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError, StorageError
@@ -171,11 +172,15 @@ _KILLED_WITHIN_S = 10.0
 _VIEW_POLL_S = 0.5
 
 
+def _plan_of(boot: Boot) -> Plan:
+    return Plan(boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id)
+
+
 class RayDiscovery:
     """Implement ``roles.directory.Discovery`` with GCS and named actors, in threads: the role's loop never blocks."""
 
     def __init__(self, boot: Boot) -> None:
-        self._plan = Plan(boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id)
+        self._plan = _plan_of(boot)
         #: Set when the first view is worth looking for at once.
         self.view_announced = asyncio.Event()
 
@@ -270,6 +275,7 @@ class RoleActor:
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
+        EventRecorder(_plan_of(decoded)).start()
         self._has_started = asyncio.Event()
         self._fault = ""
         if not await self._start(decoded, place):
@@ -289,6 +295,9 @@ class RoleActor:
             return False
         self._role = role
         self._has_started.set()
+        if boot.role in (Role.ACCEPTOR, Role.REPLICA):
+            exporter = Exporter(boot.name, f"{boot.role}-{boot.index}")
+            self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
     async def _keep_starting(self, boot: Boot, place: HostInfo) -> None:

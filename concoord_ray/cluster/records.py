@@ -35,6 +35,8 @@ from concoord_ray.roles.directory import Boot
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
 _TOKEN_BYTES = 8
+#: Events are kept by kind, so that a thousand expired sessions do not hide an election.
+_EVENTS_PER_KIND = 8
 
 
 def new_run_id() -> str:
@@ -109,6 +111,14 @@ class Phase(str, enum.Enum):
     ENDING = "ending"
 
 
+class Event(msgspec.Struct, frozen=True, order=True):
+    """An event that a member has logged. ``time_s`` is the wall time on that member's node."""
+
+    time_s: float
+    kind: str
+    text: str
+
+
 class Run(msgspec.Struct, frozen=True):
     """The record of a run."""
 
@@ -121,6 +131,8 @@ class Run(msgspec.Struct, frozen=True):
     view: View | None = None
     #: The node that has the data of each index; empty unless the run was started from data.
     nodes: dict[int, str] = {}
+    #: The latest events, newest first.
+    events: tuple[Event, ...] = ()
 
 
 class NameRecord(NamedTuple):
@@ -274,6 +286,25 @@ def find_size(plan: Plan) -> Size:
 def put_size(plan: Plan, size: Size) -> None:
     """Record how many acceptors and replicas have actors."""
     _update(plan, lambda run: msgspec.structs.replace(run, size=size))
+
+
+def add_events(plan: Plan, events: list[Event]) -> None:
+    """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
+
+    def added(run: Run) -> Run:
+        kept: list[Event] = []
+        for event in sorted({*events, *run.events}, reverse=True):
+            if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
+                kept.append(event)
+        return msgspec.structs.replace(run, events=tuple(kept))
+
+    _update(plan, added)
+
+
+def find_events(name: str) -> tuple[Event, ...]:
+    """Return the latest events of the run that holds a name, newest first."""
+    run = find_holder(name).run
+    return () if run is None else run.events
 
 
 def plan_names() -> list[str]:

@@ -21,6 +21,7 @@ from concoord_ray.errors import StorageCorrupt
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.metrics import SYNC_DURATION, Meter
 from concoord_ray.roles.node import Node, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.storage.durable import DurableStorage, Manifest, Stored, set_aside
@@ -63,6 +64,10 @@ class AcceptorRole:
         """Leave the ensemble, and close the data."""
         await self.node.stop()
         await self._let_go()
+
+    def measure(self) -> Meter:
+        """Return this member's metrics."""
+        return Meter() if self._storage is None else self._storage.meter
 
     async def _let_go(self) -> None:
         if self._storage is not None:
@@ -160,6 +165,7 @@ class GroupCommit:
         loop: asyncio.AbstractEventLoop,
         failed: Callable[[BaseException], None],
     ) -> None:
+        self.meter = Meter()
         self._append = append
         self._loop = loop
         self._failed = failed
@@ -239,6 +245,7 @@ class GroupCommit:
 
     def _release(self, group: Sequence[_Submission], took_s: float) -> None:
         if took_s > 0:
+            self.meter.observed[SYNC_DURATION].append(took_s)
             self._quick_commits = self._quick_commits + 1 if took_s < _QUICK_COMMIT_S else 0
         for submission in group:
             if self._is_broken:

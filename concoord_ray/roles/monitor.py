@@ -1,19 +1,163 @@
-"""Describe what a replica does, for its log."""
+"""Observe a replica: measure its metrics, and log its events and slots. Nothing here changes what the replica does.
+
+Every replica executes every slot, so only the leader counts and logs what happens in one.
+"""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from typing import Protocol
 
+import msgspec
+
+from concoord_ray.paxos.messages import Member, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.rsm.command import Call, Entry, decode_batch, decode_command
+from concoord_ray.roles import metrics
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.metrics import EventKind, Meter, log_event
+from concoord_ray.rsm.command import REFUSED, Busy, Call, Entry, Outcome, Refusal, Reply, decode_batch, decode_command
+from concoord_ray.rsm.executor import Applied, Expiry
+from concoord_ray.rsm.service import Service, ToClient
 
 logger = logging.getLogger(__name__)
 
 #: The most commands that the line of one slot names.
 _NAMED_COMMANDS = 8
+_OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
+_decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
-def log_slots(replica: Replica, first_slot: int, next_slot: int) -> None:
+class QuarantinedObject(Protocol):
+    """What the monitor reads of an object in quarantine."""
+
+    @property
+    def name(self) -> str | None:
+        """The object's name."""
+
+    @property
+    def method(self) -> str:
+        """The method at fault."""
+
+    @property
+    def cause(self) -> str:
+        """How that method failed."""
+
+
+class ReplicaMonitor:
+    """The metrics and events of one replica. ``sent`` and ``executed`` are on the path of every call."""
+
+    def __init__(self, boot: Boot, *, is_restarted: bool) -> None:
+        #: Set by the role.
+        self.snapshot_bytes = 0
+        self._boot = boot
+        self._is_restarted = is_restarted
+        self._meter = Meter(metrics.ELECTIONS, metrics.CALLS, metrics.REFUSALS, metrics.EXPIRIES)
+        #: Replies since the last measurement, by outcome.
+        self._replies = [0] * (max(Outcome) + 1)
+        self._time_ns = 0
+        self._waiters = 0
+        self._quarantined: Sequence[QuarantinedObject] = ()
+        self._view: View | None = None
+        self._last_leader: Member | None = None
+        #: Stays True while a leader runs phase 1 of the view that it has changed to.
+        self._leads = False
+
+    def sent(self, messages: list[ToClient]) -> None:
+        """Count the answers among messages to clients."""
+        for _, message in messages:
+            if type(message) is Reply:
+                self._replies[message.outcome] += 1
+                if message.outcome is REFUSED:
+                    self._meter.counts[metrics.REFUSALS, _decode_refusal(message.payload).error] += 1
+            elif type(message) is Busy:
+                self._meter.counts[metrics.REFUSALS, "Busy"] += 1
+
+    def executed(self, service: Service, applied: Applied, now_s: float) -> None:
+        """Observe executed slots, before the service handles them."""
+        if logger.isEnabledFor(logging.DEBUG):
+            _log_slots(service.replica, service.applied_slot, applied.next_slot)
+        self._waiters = applied.waiters
+        is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
+        # Adopted slots are an earlier leader's, and may be old ones that are replayed after a restart.
+        if not self._leads or applied.next_slot <= service.replica.leader.adopted_below:
+            return
+        observed = self._meter.observed
+        if is_stamped:
+            observed[metrics.COMMIT_DURATION].append(service.age_s(applied.time_ns, now_s))
+        if applied.waited_s:
+            observed[metrics.WAIT_DURATION].extend(applied.waited_s)
+        if applied.held_s:
+            observed[metrics.HOLD_DURATION].extend(applied.held_s)
+        for expiry in applied.expired:
+            self._expired(expiry)
+
+    def watch(self, replica: Replica, quarantined: Sequence[QuarantinedObject]) -> None:
+        """Log elections, view changes and quarantines since the last call."""
+        if replica.view is not self._view:
+            if self._leads and self._view is not None:
+                log_event(EventKind.VIEW_CHANGE, self._boot.name, _view_change(self._view, replica.view))
+            self._view = replica.view
+        if replica.is_leader and not self._leads:
+            self._elected(replica)
+        self._leads = replica.is_leader or (self._leads and replica.leader.is_scouting)
+        self._last_leader = replica.election.leader or self._last_leader
+        if self._leads and quarantined != self._quarantined:
+            for each in quarantined:
+                if each not in self._quarantined:
+                    log_event(EventKind.QUARANTINE, self._boot.name, f"{each.name!r}: {each.method} {each.cause}")
+        self._quarantined = quarantined
+
+    def measure(self, service: Service | None) -> Meter:
+        """Return the meter with the present values. There is no service before the first view."""
+        meter = self._meter
+        if service is None:
+            return meter
+        for outcome in Outcome:
+            meter.counts[metrics.CALLS, _OUTCOMES.get(outcome, "returned")] += self._replies[outcome]
+            self._replies[outcome] = 0
+        replica = service.replica
+        gauges = {
+            metrics.HAS_LEADER: self._leads or replica.election.leader is not None,
+            metrics.IS_LEADER: self._leads,
+            metrics.EPOCH: replica.view.epoch,
+            metrics.LOG_SIZE: replica.learner.log_bytes,
+            metrics.LOG_LIMIT: self._boot.config.max_log_bytes,
+            metrics.SNAPSHOT_SIZE: self.snapshot_bytes,
+            metrics.SESSIONS: service.n_sessions,
+            metrics.WAITERS: self._waiters,
+            metrics.QUARANTINED: len(self._quarantined),
+        }
+        meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
+        if replica.is_leader:
+            slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
+            for index, slot in (slots | {replica.me.index: service.applied_slot}).items():
+                meter.gauges[metrics.LAG, str(index)] = max(0, replica.learner.next_slot - slot)
+        return meter
+
+    def _elected(self, replica: Replica) -> None:
+        last = self._last_leader
+        text = f"replica {replica.me.index} leads from slot {replica.learner.next_slot}"
+        if last is not None:
+            text += ", again" if last == replica.me else f", after replica {last.index}"
+        self._meter.counts[metrics.ELECTIONS, ""] += 1
+        log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
+
+    def _expired(self, expiry: Expiry) -> None:
+        self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1
+        cause = "has died" if expiry.has_died else f"was silent for {self._boot.config.session_ttl_s:g} s"
+        text = f"session {expiry.session} ({expiry.process}) {cause}; holds: {expiry.holds}, waiters: {expiry.waiters}"
+        is_routine = expiry.has_died and not expiry.holds and not expiry.waiters  # Ray kills its idle workers.
+        log_event(EventKind.SESSION_EXPIRED, self._boot.name, text, is_routine=is_routine)
+
+
+def _view_change(old: View, new: View) -> str:
+    """Describe a view, and name its new acceptors, which may have the index of an old one."""
+    added = [f"acceptor {acceptor.index} is new" for acceptor in new.acceptors if acceptor not in old.acceptors]
+    return "; ".join([str(new), *added])
+
+
+def _log_slots(replica: Replica, first_slot: int, next_slot: int) -> None:
     """Log a line for each of these executed slots, except those that a snapshot has replaced."""
     for slot in range(max(first_slot, replica.learner.first_slot), next_slot):
         if (value := replica.learner.value_of(slot)) is not None:

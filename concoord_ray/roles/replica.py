@@ -29,7 +29,8 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.apply import ApplyThread, find_crash_guard
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.monitor import log_slots
+from concoord_ray.roles.metrics import Meter
+from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, PoisonSlot, begin_again_if_free
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.rsm.codec import ChunkedBytes
@@ -54,6 +55,7 @@ class ReplicaRole:
         self.node = Node(boot, place, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self._config = boot.config
         self._discovery = discovery
+        self._monitor = ReplicaMonitor(boot, is_restarted=place.is_restarted)
         self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
         self._replies = Replies(self.node.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
@@ -190,6 +192,7 @@ class ReplicaRole:
 
     def tick(self, now_s: float) -> None:
         """See ``NodeOwner``."""
+        self._watch()
         self._ticked_at_s = now_s
         if self._service is not None and not self._is_displaced:
             self._service.tick(now_s)
@@ -273,6 +276,7 @@ class ReplicaRole:
                 return  # ``_executed`` has done the rest.
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
+            self._monitor.sent(messages)
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
             self._coalescer.flush()
         if not self._flush_is_due and service.wants_flush():
@@ -302,6 +306,15 @@ class ReplicaRole:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.node.me, "leads" if self._was_leader else "follows")
         self.node.tell_registries()
+        self._watch()
+
+    def _watch(self) -> None:
+        if self._service is not None:
+            self._monitor.watch(self._service.replica, quarantined=())
+
+    def measure(self) -> Meter:
+        """Return this member's metrics. After it has left the ensemble, it knows none of the gauges."""
+        return self._monitor.measure(self._service if self.node.fault is None else None)
 
     def _flush(self) -> None:
         """Propose the queued commands, at the end of the loop's turn."""
@@ -360,6 +373,7 @@ class ReplicaRole:
             else:
                 self._snapshot_requests.append((slot, asked))
         if self._service is not None and isinstance(taken, Snapshot):
+            self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
             if self._snapshot_store is not None and not self._is_trial:
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
@@ -377,8 +391,7 @@ class ReplicaRole:
         if service is None:
             return
         if applied is not None:
-            if logger.isEnabledFor(logging.DEBUG):
-                log_slots(service.replica, service.applied_slot, applied.next_slot)
+            self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())
         for reply in reads:
             service.answer(reply)

@@ -120,6 +120,16 @@ _SMALL_BYTES = 1 << 10
 _MOST_CROWDED = 1000
 
 
+class Expiry(msgspec.Struct, frozen=True):
+    """A session that has ended because its process died or was silent, and how much it held and waited for."""
+
+    session: int
+    process: str
+    has_died: bool
+    holds: int
+    waiters: int
+
+
 class Applied(msgspec.Struct, gc=False):
     """The results of applying slots."""
 
@@ -138,6 +148,11 @@ class Applied(msgspec.Struct, gc=False):
     #: Sessions opened, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
+    #: For monitoring: the number of parked calls, how long each wait and hold took that has ended, and the expiries.
+    waiters: int = 0
+    waited_s: list[float] = []
+    held_s: list[float] = []
+    expired: list[Expiry] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
 
@@ -190,6 +205,7 @@ class Calls:
         """Return the results of the slots applied since the last call."""
         applied, self._applied = self._applied, Applied()
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
+        applied.waiters = self._parked
         if self._may_have_timers:
             applied.next_deadline_ns = self._timers.next_deadline_ns()
             self._may_have_timers = applied.next_deadline_ns is not None
@@ -307,6 +323,8 @@ class Calls:
     def _expire(self, entry: Entry, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
+            has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
+            self._applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
             self._end(session)
         if entry.seq:
             self._applied.replies.append(as_reply(entry, value(None)))
@@ -392,6 +410,7 @@ class Calls:
                 waiter.primitive.gone(waiter)
 
     def _unpark(self, session: Session, seq: int) -> None:
+        self._applied.waited_s.append((self.time_ns - session.parked[seq].parked_at_ns) / 1e9)
         session.parked.pop(seq).deadline_ns = None
         self._parked -= 1
 
@@ -483,6 +502,10 @@ class Calls:
             held.pop(primitive, None)
             if not held:
                 del session.holdings[scope]
+
+    def released(self, since_ns: int) -> None:
+        """See ``Effects``."""
+        self._applied.held_s.append((self.time_ns - since_ns) / 1e9)
 
     def describe(self, session: int) -> str:
         """See ``Effects``."""

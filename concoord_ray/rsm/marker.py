@@ -1,4 +1,4 @@
-"""The marker: which user code an executor is running, in memory that its replica can read after a crash or in a hang."""
+"""The marker: which user code an executor runs, in memory that its replica can read after a crash or in a hang."""
 
 from __future__ import annotations
 

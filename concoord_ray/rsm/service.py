@@ -400,6 +400,15 @@ class Service:
     def _may_stamp(self) -> bool:
         return self.replica.leader.has_window(self._config.max_slots_in_flight)
 
+    @property
+    def n_sessions(self) -> int:
+        """The number of open sessions."""
+        return len(self._leases)
+
+    def age_s(self, stamp_ns: int, now_s: float) -> float:
+        """Return the time since this leader stamped a slot."""
+        return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
+
     def crowded(self, client: Member) -> None:
         """Make no results for the client until it has room: its connection is full."""
         self._crowded.add(client)

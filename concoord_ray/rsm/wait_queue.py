@@ -268,6 +268,9 @@ class Effects(Protocol):
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Record that the scope holds nothing of the primitive any more."""
 
+    def released(self, since_ns: int) -> None:
+        """Record the end of a hold that began at this ensemble time, for metrics."""
+
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
 
@@ -329,6 +332,10 @@ class ReadOnlyEffects:
         _refuse("hold anything")
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        """See ``Effects``."""
+        _refuse("release anything")
+
+    def released(self, since_ns: int) -> None:
         """See ``Effects``."""
         _refuse("release anything")
 

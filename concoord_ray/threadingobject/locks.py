@@ -293,6 +293,7 @@ class DLock(Primitive):
         effects.changing()
         if self._holder is not None:
             effects.holds_no_more(self._holder.scope, self)
+            effects.released(self._since_ns)
         if self._lingering is not None:
             self._lingering.deadline_ns = None
         self._holder = self._lingering = None
@@ -682,7 +683,7 @@ class DRWLock(Primitive):
     def release_scope(self, scope: Scope) -> None:
         """See ``Primitive``."""
         for owner in [owner for owner in self._holds if owner.scope == scope]:
-            del self._holds[owner]
+            current().effects.released(self._holds.pop(owner).since_ns)
         self._admit()
 
     def _check_asks_once(self, owner: Owner, mode: Mode) -> None:
@@ -723,7 +724,7 @@ class DRWLock(Primitive):
 
     def _drop(self, owner: Owner) -> None:
         current().effects.changing()
-        del self._holds[owner]
+        current().effects.released(self._holds.pop(owner).since_ns)
         scope = owner.scope
         if not any(other.scope == scope for other in self._holds):
             current().effects.holds_no_more(scope, self)

@@ -133,6 +133,7 @@ class Holdings:
         self.total -= amount
         if hold.left > 0:
             return
+        current().effects.released(hold.since_ns)
         for key in _keys(hold.owner):
             line = self._lines[key]
             del line[hold.number]

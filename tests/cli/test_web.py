@@ -13,9 +13,11 @@ import pytest
 
 from concoord_ray.cli.web import PageData, Server
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
+from concoord_ray.cluster.records import Event
 from concoord_ray.errors import ConfigurationError, QuorumLost
 
 PATIENCE_S = 20.0
+EVENT = Event(1.5, "election", "replica 0 leads")
 DEAD = MemberStatus("replica", 0, None, None, None, None, alive=False, in_view=True)
 STATUS = EnsembleStatus("default", "e", 0, None, (DEAD,), (), (), ())
 
@@ -41,7 +43,7 @@ def ensemble() -> Ensemble:
 
 @pytest.fixture
 def server(ensemble: Ensemble) -> Iterator[Server]:
-    with Server("127.0.0.1", 0, PageData("default", lambda: STATUS, ensemble.uses)) as server:
+    with Server("127.0.0.1", 0, PageData("default", lambda: STATUS, ensemble.uses, lambda: [EVENT])) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield server
@@ -80,6 +82,7 @@ def test_the_state_shows_silent_members_and_the_last_error(server: Server, ensem
     state = state_when(server, lambda state: state["uses"]["error"] and state["status"]["seen"])
     assert state["status"]["seen"]["replicas"][0]["state"] == "does not answer"
     assert (state["uses"]["error"], state["uses"]["seen"]) == ("no leader", None)
+    assert state["status"]["seen"]["events"] == [{"time_s": 1.5, "kind": "election", "text": "replica 0 leads"}]
     ensemble.is_led = True
     state = state_when(server, lambda state: state["uses"]["seen"])
     assert (state["uses"]["error"], state["uses"]["seen"]) == ("", {"n_objects": 3})

@@ -1,0 +1,106 @@
+"""Export a member's metrics through ``ray.util.metrics``, and keep its events in the ensemble's record."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from ray.util.metrics import Counter, Gauge, Histogram
+
+from concoord_ray.cluster import records
+from concoord_ray.cluster.records import Event, Plan
+from concoord_ray.roles.metrics import Meter, Metric, event_logger
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 1.0
+#: Ray's histograms take values one by one. Of more than this many in one export, they get a random sample.
+_SAMPLE_SIZE = 32
+#: Ray refuses to add 0 to a counter. This makes the series appear, and vanishes in the first real addition.
+_ALMOST_ZERO = sys.float_info.min
+_MAX_UNSAVED_EVENTS = 1000
+_MAX_EVENT_CHARACTERS = 300
+
+
+class Exporter:
+    """Hands the measurements of one member to Ray, which serves them as ``ray_concoord_*``."""
+
+    def __init__(self, ensemble: str, member: str) -> None:
+        self._labels = {"ensemble": ensemble, "member": member}
+        self._series: dict[tuple[Metric, str], Any] = {}
+        self._rng = random.Random()
+
+    async def keep_exporting(self, measure: Callable[[], Meter]) -> None:
+        """Export regularly. An error ends the metrics, and is logged; the member goes on."""
+        try:
+            while True:
+                self.export(measure())
+                await asyncio.sleep(_INTERVAL_S)
+        except Exception:
+            logger.exception("%s exports no more metrics", self._labels["member"])
+
+    def export(self, meter: Meter) -> None:
+        """Record what a meter has, and empty it."""
+        for key, value in meter.gauges.items():
+            self._find(Gauge, *key).set(value)
+        for key, count in meter.counts.items():
+            if count or key not in self._series:
+                self._find(Counter, *key).inc(count or _ALMOST_ZERO)
+        for metric, values in meter.observed.items():
+            histogram = self._find(Histogram, metric, "", boundaries=list(metric.buckets))
+            for value in self._rng.sample(values, min(len(values), _SAMPLE_SIZE)):
+                histogram.observe(value)
+        meter.gauges.clear()
+        meter.counts.clear()
+        meter.observed.clear()
+
+    def _find(self, kind: Any, metric: Metric, label_value: str, **options: Any) -> Any:
+        if (metric, label_value) not in self._series:
+            labels = self._labels | ({metric.label: label_value} if metric.label else {})
+            made = kind(f"concoord_{metric.name}", metric.description, tag_keys=tuple(labels), **options)
+            self._series[metric, label_value] = made.set_default_tags(labels)
+        return self._series[metric, label_value]
+
+
+class EventRecorder(logging.Handler):
+    """Copies the events that this process logs to the ensemble's record, where they outlive the process.
+
+    It writes from a thread of its own, at most once a second, and keeps the events while Ray's GCS is away.
+    """
+
+    def __init__(self, plan: Plan) -> None:
+        super().__init__()
+        self._plan = plan
+        self._unsaved: deque[Event] = deque(maxlen=_MAX_UNSAVED_EVENTS)
+        self._has_events = threading.Event()
+
+    def start(self) -> None:
+        """Record events until the process ends."""
+        event_logger.addHandler(self)
+        threading.Thread(target=self._run, name="concoord-events", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """See ``logging.Handler``."""
+        kind, text = vars(record)["event"]
+        text = text[:_MAX_EVENT_CHARACTERS].encode(errors="backslashreplace").decode()
+        self._unsaved.append(Event(record.created, kind.value, text))
+        self._has_events.set()
+
+    def _run(self) -> None:
+        while self._has_events.wait():
+            self._has_events.clear()
+            events = [self._unsaved.popleft() for _ in range(len(self._unsaved))]
+            try:
+                records.add_events(self._plan, events)
+            except Exception as error:  # Ray raises various errors while its GCS is away.
+                logger.info("cannot record events (%s); trying again", error)
+                self._unsaved.extend(events)
+                self._has_events.set()
+            time.sleep(_INTERVAL_S)

@@ -1,0 +1,127 @@
+"""What replicas measure and log, in an ensemble on virtual time."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+import pytest
+
+from concoord_ray.objects import Lock, RWLock, Semaphore
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles import metrics
+from concoord_ray.roles.metrics import Meter
+from concoord_ray.roles.monitor import ReplicaMonitor
+from concoord_ray.rsm.command import Busy, Outcome, Refusal, Reply, Resize, encode_message
+from concoord_ray.rsm.executor import Applied
+from tests.cluster import Cluster, Node
+from tests.roles.conftest import boot
+from tests.rsm.log import calling
+
+
+class Quarantine(NamedTuple):
+    name: str
+    method: str
+    cause: str
+
+
+class Monitored(Cluster):
+    """Has a monitor for each replica."""
+
+    def __init__(self) -> None:
+        self.quarantined: tuple[Quarantine, ...] = ()
+        super().__init__()
+        self.monitors = {node: self._attach(node) for node in self.nodes.values()}
+        self.settle()
+
+    def _attach(self, node: Node) -> ReplicaMonitor:
+        monitor, original = ReplicaMonitor(boot(Role.REPLICA), is_restarted=False), node.service.executed
+
+        def executed(applied: Applied, now_s: float) -> None:
+            monitor.watch(node.service.replica, self.quarantined)
+            monitor.executed(node.service, applied, now_s)
+            original(applied, now_s)
+
+        node.service.executed = executed  # type: ignore[method-assign]
+        return monitor
+
+    def meter(self) -> Meter:
+        return self.monitors[self.leader].measure(self.leader.service)
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    events = [vars(record)["event"] for record in caplog.records if record.levelno == logging.WARNING]
+    return [f"{kind.value}: {text}" for kind, text in events]
+
+
+def test_a_failover_is_one_warning_and_a_start_is_none(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    cluster.kill(0)
+    cluster.run(1.0)
+    assert warnings(caplog) == ["election: replica 1 leads from slot 0, after replica 0"]
+    assert cluster.meter().counts[metrics.ELECTIONS, ""] == 1
+
+
+def test_a_view_change_is_one_warning_and_no_election(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    cluster.client().submit(Resize(3, 2))
+    cluster.run(2.0)
+    assert warnings(caplog) == ["view change: view 1: acceptors 0, 1, 2; replicas 0, 1"]
+
+
+def test_an_expired_session_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    client = cluster.client()
+    client.call(client.create(Lock), "acquire")
+    assert cluster.meter().gauges[metrics.SESSIONS, ""] == 1
+    cluster.cut.add(client.me)
+    cluster.run(11.0)
+    assert warnings(caplog) == ["session expired: session 1 (a test) was silent for 10 s; holds: 1, waiters: 0"]
+    assert cluster.meter().counts[metrics.EXPIRIES, "silent"] == 1
+    assert cluster.meter().gauges[metrics.SESSIONS, ""] == 0
+
+
+def test_a_quarantine_is_one_line_that_the_next_leader_does_not_repeat(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    cluster.quarantined = (Quarantine("bank", "pay", "has crashed\nits process"),)
+    cluster.settle()
+    cluster.kill(0)
+    cluster.run(1.0)
+    assert [line for line in warnings(caplog) if "bank" in line] == ["quarantine: 'bank': pay has crashed its process"]
+    assert cluster.meter().gauges[metrics.QUARANTINED, ""] == 1
+
+
+@pytest.mark.parametrize(("cls", "suffix"), [(Lock, ""), (Semaphore, ""), (RWLock, "_write")])
+def test_waits_and_holds_are_timed(cls: type, suffix: str) -> None:
+    cluster = Monitored()
+    holder, waiter = cluster.client(), cluster.client()
+    lock = holder.create(cls)
+    holder.call(lock, f"acquire{suffix}")
+    cluster.run(1.0)
+    waiter.submit(calling(lock, f"acquire{suffix}"))
+    cluster.run(2.0)
+    assert cluster.meter().gauges[metrics.WAITERS, ""] == 1
+    holder.call(lock, f"release{suffix}")
+    meter = cluster.meter()
+    assert meter.gauges[metrics.WAITERS, ""] == 0
+    assert list(meter.observed[metrics.HOLD_DURATION]) == pytest.approx([3.0], abs=0.05)
+    assert list(meter.observed[metrics.WAIT_DURATION]) == pytest.approx([2.0], abs=0.05)
+
+
+def test_a_slow_executor_shows_as_lag_and_in_the_commit_duration() -> None:
+    cluster = Monitored()
+    cluster.leader.is_stuck = True
+    cluster.client(is_open=False)
+    cluster.run(0.5)
+    assert [cluster.meter().gauges[metrics.LAG, replica] for replica in "012"] == [1, 0, 0]
+    cluster.leader.is_stuck = False
+    cluster.settle()
+    assert list(cluster.meter().observed[metrics.COMMIT_DURATION]) == pytest.approx([0.5], abs=0.05)
+
+
+def test_answers_are_counted_by_outcome_and_refusals_by_reason() -> None:
+    cluster = Monitored()
+    to, refusal = cluster.leader.me, encode_message(Refusal("Overloaded", "too many"))
+    cluster.monitors[cluster.leader].sent([(to, Busy(1, 1)), *((to, Reply(1, 1, each, refusal)) for each in Outcome)])
+    counts = {label: count for (_, label), count in cluster.meter().counts.items() if label and count}
+    assert counts == {"returned": 2, "raised": 1, "refused": 1, "Busy": 1, "Overloaded": 1}
