@@ -14,7 +14,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.rsm.command import NOOP, Command, Entry, KeepAlive, Read, Reply, Request
+from concoord_ray.rsm.command import NOOP, Command, Entry, KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.service import Service
 from concoord_ray.rsm.snapshot import SnapshotFailed
@@ -218,6 +218,8 @@ class Cluster:
             for to, message in to_clients:
                 for client in self.clients:
                     if client.me == to and self._reach(node.me, to):
+                        if isinstance(message, Kept):
+                            client.session.kept(message)
                         client.requests.receive(node.me.index, message, self.now_s)
                         moved = True
         for member, acceptor in self.acceptors.items():

@@ -79,7 +79,7 @@ class Leadership:
     ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as gone: its process or
     machine hangs. It is probed before that, so that one with only parked calls, which has nothing to say, is kept. When
     it speaks it leads again, unless it says otherwise. While no replica leads all are probed, since an announcement may
-    have been lost.
+    have been lost. Followers are also probed if the leader has left a probe unanswered: one of them then takes over.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
@@ -154,12 +154,15 @@ class Leadership:
             self._heard_at_s = now_s
         if self.leader is not None and now_s - self._heard_at_s > self._silent_after_s:
             self._fell_silent(self.leader, now_s)
-        interval_s = self._silent_after_s / _ASKED_TIMES
+        interval_s = min(self._silent_after_s / _ASKED_TIMES, self._config.election_timeout_s)
         quiet_since_s = self._asked_at_s if self.leader is None else max(self._asked_at_s, self._heard_at_s)
         if not is_awaited or now_s - quiet_since_s < interval_s:
             return []
         self._asked_at_s = now_s
-        return [*self._silent, *self._unheard, *self._following] if self.leader is None else [self.leader]
+        if self.leader is None:
+            return [*self._silent, *self._unheard, *self._following]
+        is_unreachable = now_s - self._heard_at_s >= 2 * self._config.election_timeout_s
+        return [self.leader, *self._following] if is_unreachable else [self.leader]
 
     def _fell_silent(self, index: int, now_s: float) -> None:
         since_s = self._heard_at_s
@@ -270,6 +273,8 @@ class RequestSender:
         self.endings: list[Ending] = []
         #: The replica that requests are sent to, None without a leader.
         self.leader: int | None = None
+        #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
+        self.is_renewal_late = False
         self._config = config
         self._max_payload_bytes = config.max_payload_bytes
         self._leadership = Leadership(config, now_s, unreachable)
@@ -389,7 +394,7 @@ class RequestSender:
 
     def tick(self, now_s: float) -> None:
         """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
-        for asked in self._leadership.tick(now_s, is_awaited=bool(self._pending)):
+        for asked in self._leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
             self.outbox.append((asked, KeepAlive(0, int(now_s * 1e9))))
         self._follow()
         if self.leader is not None:
@@ -589,6 +594,8 @@ class ClientSession:
 
     def tick(self, now_s: float) -> None:
         """Send keepalives, and acknowledge replies if no call has carried that in time."""
+        is_late = self.id is not None and now_s - self._kept_at_s > 2 * self._keep_alive_interval_s
+        self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
             return
         for acks in self._requests.take_unheard(self.id):

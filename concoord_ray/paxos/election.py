@@ -9,6 +9,8 @@ ballots tell apart two replicas that both believe that they lead.
   replicas with a broken link between them would depose each other forever.
 - A replica that has just started, and finds that somebody has led before, waits for an election timeout first: its
   start must not depose a working leader, least of all with an empty log.
+- A follower takes over from a leader that it hears, if clients keep telling it that they do not. Followers forward no
+  calls, so these clients would otherwise get no service.
 - Phase 1 may take long if the acceptors have much to show. Once a majority has promised its ballot a scout sends
   heartbeats, since nobody else can decide anything.
 """
@@ -19,6 +21,7 @@ import math
 import random
 from collections.abc import Collection
 from enum import Enum
+from typing import NamedTuple
 
 import msgspec
 
@@ -134,6 +137,14 @@ class Standing(Enum):
     LEADER = "leader"
 
 
+class _Probe(NamedTuple):
+    """A client's report that it hears no leader, and this replica's leader and end of the log at that time."""
+
+    at_s: float
+    ballot: Ballot
+    next_slot: int
+
+
 class Election:
     """Tracks the leader, and makes this replica a candidate. The owner sends what is needed for it."""
 
@@ -153,6 +164,7 @@ class Election:
         self.is_barred = False
         self._is_in_line = False
         self._is_new = True
+        self._first_probe = _Probe(-math.inf, BOTTOM, 0)
         self._me = me
         self._timeout_s = config.election_timeout_s
         self._line_step_s = config.heartbeat_interval_s
@@ -193,6 +205,19 @@ class Election:
     def heard_lately(self, now_s: float) -> bool:
         """Return whether the leader has said something within the last few heartbeats."""
         return now_s - self.heard_at_s <= _LATELY_STEPS * self._line_step_s
+
+    def probed(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
+        """Note that a client hears no leader, and return whether to take over.
+
+        One probe is not enough, since the leader may be new. A replica that has not executed what it had at the first
+        one would be a worse leader for all other clients.
+        """
+        if self.standing is not Standing.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
+            return False
+        first = self._first_probe
+        if first.ballot != self.leader_ballot or now_s - first.at_s > 3 * self._timeout_s:
+            first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)
+        return now_s - first.at_s >= self._timeout_s / 2 and applied_slot >= first.next_slot
 
     def saw(self, ballot: Ballot) -> None:
         """Remember a ballot that an acceptor has promised."""

@@ -317,6 +317,11 @@ class Replica:
 
     # Following and campaigning.
 
+    def probed(self, now_s: float) -> None:
+        """Handle the probe of a client that hears no leader: become a candidate if that goes on."""
+        if self.election.probed(self.learner.next_slot, self.truncation.applied_slot, now_s) and not self.is_behind:
+            self.election.schedule_candidacy(now_s, 1, behind=-1)
+
     def _receive_heartbeat(self, source: Member, message: Heartbeat, now_s: float) -> None:
         if message.epoch < self.view.epoch:
             self.outputs.send.append(Send((source,), NewerView(self.view)))

@@ -461,6 +461,8 @@ class Service:
             self.to_clients.append((client, Reply(entry.session, entry.seq, Outcome.REFUSED, refusal)))
         elif not self.replica.leader.is_leading:
             self._tell_standing(client)
+            if type(message) is KeepAlive and message.session == 0:
+                self.replica.probed(now_s)
         elif type(message) is Request or type(message) is Read:
             self._receive_call(client, message, now_s)
         elif isinstance(message, KeepAlive) and self._keeps(message.session, now_s):
