@@ -38,7 +38,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Role, View
+from concoord_ray.paxos.messages import Role, View, position_of
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
 from concoord_ray.roles.node import exit_broken
 from concoord_ray.storage.durable import retire_data
@@ -305,7 +305,7 @@ class RoleActor:
         self._role = role
         self._has_started.set()
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
-            exporter = Exporter(boot.name, f"{boot.role}-{boot.index}")
+            exporter = Exporter(boot.name, f"{boot.role}-{position_of(boot.index)}")
             self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
@@ -383,6 +383,7 @@ class ReconcilerActor:
     def __init__(self, boot: bytes) -> None:
         self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        EventRecorder(plan).start()
         self._reconciler = resolve_name("concoord_ray.cluster.reconciler:Reconciler")(plan)
         threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
 

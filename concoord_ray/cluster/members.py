@@ -154,7 +154,7 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
-    for actor_name in actors.actor_names(plan):
+    for actor_name in sorted(actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
         if actor_name not in names:
             actors.kill(actor_name)
     for group in actors.all_groups_of(plan):

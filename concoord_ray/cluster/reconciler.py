@@ -19,11 +19,13 @@ import ray
 
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, placement, records
+from concoord_ray.cluster.monitoring import Exporter
 from concoord_ray.cluster.placement import Change, HandOver, Layout, Observed, Request, Step
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.restart import find_homes
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, EventKind, Meter, log_event
 from concoord_ray.rsm.command import Resize
 
 logger = logging.getLogger(__name__)
@@ -65,6 +67,13 @@ class Failures:
         return {node for node, (at_s, for_s) in self._failed.items() if now_s < at_s + for_s}
 
 
+def _measure(seen: Observed) -> Meter:
+    meter = Meter()
+    meter.gauges[NODE_FAILURES_TOLERATED, ""] = max(0, seen.tolerance().nodes)
+    meter.gauges[MEMBERS_DOWN, ""] = sum(not seen.serves(*member) for member in seen.layout.members(seen.config))
+    return meter
+
+
 class Reconciler:
     """The loop of one run of an ensemble."""
 
@@ -72,6 +81,7 @@ class Reconciler:
         #: Set to begin the next round at once.
         self.woken = threading.Event()
         self._plan = plan
+        self._exporter = Exporter(plan.name, "reconciler")
         self._realized: Layout | None = None
         self._realized_at_s = self._busy_until_s = 0.0
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
@@ -106,6 +116,7 @@ class Reconciler:
         if run.phase is Phase.STARTING:
             return
         seen = self._observe(layout)
+        self._exporter.export(_measure(seen))
         if (step := placement.next_step(seen)) is not None:
             self._take(step, layout)
         if isinstance(step, Change):
@@ -144,12 +155,12 @@ class Reconciler:
         plan = self._plan
         if isinstance(step, Change):
             if records.change_layout(plan, layout, step.layout):
-                logger.warning("%r: %s", plan.name, step.text)
+                log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
             leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=records.NAMESPACE)
             if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
                 return
-            logger.warning("%r: replica %d hands its leadership to replica %d", plan.name, *step)
+            log_event(EventKind.MOVE, plan.name, f"replica {step.leader} hands its leadership to replica {step.to}")
         else:
             self._log_size(step, layout)
         self._busy_until_s = time.monotonic() + _BUSY_FOR_S

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from concoord_ray.paxos.messages import Member, View
+from concoord_ray.paxos.messages import Member, View, position_of
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles import metrics
 from concoord_ray.roles.directory import Boot
@@ -131,8 +131,8 @@ class ReplicaMonitor:
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
         if replica.is_leader:
             slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
-            for index, slot in (slots | {replica.me.index: service.applied_slot}).items():
-                meter.gauges[metrics.LAG, str(index)] = max(0, replica.learner.next_slot - slot)
+            for index, slot in sorted((slots | {replica.me.index: service.applied_slot}).items()):
+                meter.gauges[metrics.LAG, str(position_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter
 
     def _elected(self, replica: Replica) -> None:
