@@ -27,6 +27,7 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from concoord_ray.cluster import records
+from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.ray_private import draining_nodes
 from concoord_ray.cluster.records import NAMESPACE, Plan
@@ -280,6 +281,7 @@ class RoleActor:
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
+        EventRecorder(Plan.of(decoded)).start()
         self._has_started = asyncio.Event()
         self._fault = ""
         self._boot = decoded
@@ -302,6 +304,9 @@ class RoleActor:
             return False
         self._role = role
         self._has_started.set()
+        if boot.role in (Role.ACCEPTOR, Role.REPLICA):
+            exporter = Exporter(boot.name, f"{boot.role}-{position_of(boot.index)}")
+            self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
     async def _keep_starting(self, boot: Boot, place: HostInfo) -> None:
@@ -381,6 +386,7 @@ class ReconcilerActor:
     def __init__(self, boot: bytes) -> None:
         self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        EventRecorder(plan).start()
         self._reconciler = resolve_name("concoord_ray.cluster.reconciler:Reconciler")(plan)
         threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
 

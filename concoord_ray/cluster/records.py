@@ -35,6 +35,8 @@ from concoord_ray.roles.directory import Boot
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
 _TOKEN_BYTES = 8
+#: Events are kept by kind, so that a thousand expired sessions do not hide an election.
+_EVENTS_PER_KIND = 8
 
 
 def new_run_id() -> str:
@@ -121,6 +123,14 @@ class Phase(str, enum.Enum):
     ENDING = "ending"
 
 
+class Event(msgspec.Struct, frozen=True, order=True):
+    """An event that a member has logged. ``time_s`` is the wall time on that member's node."""
+
+    time_s: float
+    kind: str
+    text: str
+
+
 class Run(msgspec.Struct, frozen=True):
     """The record of a run."""
 
@@ -131,6 +141,8 @@ class Run(msgspec.Struct, frozen=True):
     #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. A run that a recovery
     #: begins has no state before that, so only the process that has the state may decide it.
     view: View | None = None
+    #: The latest events, newest first.
+    events: tuple[Event, ...] = ()
 
 
 class NameRecord(NamedTuple):
@@ -302,6 +314,25 @@ def mark_drained(node_id: str, *, is_drained: bool) -> None:
         records().put(f"drain:{node_id}", b"1", overwrite=False)
     else:
         records().delete(f"drain:{node_id}")
+
+
+def add_events(plan: Plan, events: list[Event]) -> None:
+    """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
+
+    def added(run: Run) -> Run:
+        kept: list[Event] = []
+        for event in sorted({*events, *run.events}, reverse=True):
+            if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
+                kept.append(event)
+        return msgspec.structs.replace(run, events=tuple(kept))
+
+    _update(plan, added)
+
+
+def find_events(name: str) -> tuple[Event, ...]:
+    """Return the latest events of the run that holds a name, newest first."""
+    run = find_holder(name).run
+    return () if run is None else run.events
 
 
 def plan_names() -> list[str]:

@@ -27,6 +27,8 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.metrics import Meter
+from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, begin_again_if_free
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
@@ -52,6 +54,7 @@ class ReplicaRole:
         self.node = Node(boot, place, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self._config = boot.config
         self._discovery = discovery
+        self._monitor = ReplicaMonitor(boot, is_restarted=place.is_restarted)
         self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
         self._replies = Replies(self.node.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
@@ -193,6 +196,7 @@ class ReplicaRole:
 
     def tick(self, now_s: float) -> None:
         """See ``NodeOwner``."""
+        self._watch()
         self._ticked_at_s = now_s
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
@@ -283,6 +287,7 @@ class ReplicaRole:
             supervisor.execute(decisions, reads)
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
+            self._monitor.sent(messages)
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
             self._coalescer.flush()
         if not self._flush_is_due and service.wants_flush():
@@ -319,6 +324,15 @@ class ReplicaRole:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.node.me, "leads" if self._was_leader else "follows")
         self.node.tell_registries()
+        self._watch()
+
+    def _watch(self) -> None:
+        if self._service is not None:
+            self._monitor.watch(self._service.replica, self._service.quarantined)
+
+    def measure(self) -> Meter:
+        """Return this member's metrics. After it has left the ensemble, it knows none of the gauges."""
+        return self._monitor.measure(self._service if self.node.fault is None else None)
 
     def _flush(self) -> None:
         """Propose the queued commands, at the end of the loop's turn."""
@@ -376,6 +390,7 @@ class ReplicaRole:
             else:
                 self._snapshot_requests.append((slot, asked))
         if self._service is not None and isinstance(taken, Snapshot):
+            self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
             if self._snapshot_store is not None and not self._is_trial:
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
@@ -399,6 +414,7 @@ class ReplicaRole:
         if service is None:
             return
         if applied is not None:
+            self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())
             if applied.verdicts and self._snapshot_store is not None:
                 self._snapshot_store.schedule.wanted_slot = applied.next_slot
