@@ -233,6 +233,10 @@ class Truncation:
         self.durable_slot = 0
         #: Without storage: this replica needs the log from this slot on to bring others up to date.
         self.keep_from = NEVER
+        #: The slot that the executor cannot pass. After a rollback it may be below ``applied_slot``.
+        self.stopped_slot = NEVER
+        #: Whether to drop slots as soon as that is safe, so that hardly any is ever replayed.
+        self.is_eager = False
         self._index = index
         self._config = config
         #: The last progress report of each other replica, and when it came.
@@ -253,7 +257,7 @@ class Truncation:
 
     def own_progress(self, epoch: int) -> Progress:
         """Return this replica's own progress report."""
-        return Progress(epoch, self.applied_slot, self.durable_slot, self.keep_from)
+        return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot, self.keep_from)
 
     def progressed(self, replica: Member, progress: Progress, now_s: float) -> None:
         """Take in another replica's progress report."""
@@ -317,7 +321,7 @@ class Truncation:
             is_stuck = slot == progress.applied_slot < self.applied_slot
             self._stalled[replica.index] = progress.applied_slot, heartbeats + 1 if is_stuck else 0
         safe = self._safe_below(view, learner.log_bytes)
-        is_worth_it = safe > self.below and learner.log_bytes >= self._worth_bytes
+        is_worth_it = safe > self.below and (self.is_eager or learner.log_bytes >= self._worth_bytes)
         if safe - self.below >= self._config.truncate_slots or is_worth_it:
             self.below = safe
 

@@ -18,6 +18,7 @@ import signal
 import socket
 import struct
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -77,6 +78,8 @@ class Forked(_Message, tag=4):
     """The response to ``Fork``; ``pid`` is 0 if the system refused."""
 
     pid: int
+    #: Whether a library has started threads, which the copy lacks.
+    has_threads: bool = False
 
 
 class Piece(_Message, tag=5):
@@ -142,6 +145,7 @@ class RequestHandler:
         replies: list[Reply | None] = []
         end = executor.next_slot + len(job.values)
         if job.keeps_garbage:
+            gc.freeze()
             gc.disable()
         for value in job.values:
             executor.apply_batch(executor.next_slot, decode_batch(value), job.verdicts)
@@ -196,6 +200,7 @@ class _Connection:
     def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
         self._socket = socket.socket(fileno=socket_descriptor)
         self._socket.setblocking(True)
+        self._socket.set_inheritable(False)  # Else a program that user code starts would hide this process's death.
         self._file = marker_descriptor
         self._buffer = bytearray()
         #: The descriptors that came with the last ``Fork``.
@@ -223,6 +228,11 @@ class _Connection:
         payload = encode_message(response)
         self._socket.sendall(LENGTH.pack(len(payload)) + payload)
 
+    def leave(self) -> None:
+        """Let go of the socket and the marker, in a child process: they are its parent's."""
+        self._socket.close()
+        MARKER.memory = bytearray(SIZE_BYTES)
+
     def fork(self) -> _Connection:
         """Handle ``Fork``. Returns the connection of the process that it returns in."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
@@ -232,14 +242,20 @@ class _Connection:
             pid = 0
         else:
             if pid == 0:
-                self._socket.close()
                 os.close(self._file)
                 return _Connection(*self._descriptors)
             self._children.append(pid)
         for descriptor in self._descriptors:
             os.close(descriptor)
-        self.respond(Forked(pid))
+        self.respond(Forked(pid, _has_threads()))
         return self
+
+
+def _has_threads() -> bool:
+    try:
+        return len(os.listdir("/proc/self/task")) > 1
+    except OSError:  # Not Linux: only Python's own are known.
+        return threading.active_count() > 1
 
 
 def _has_ended(pid: int) -> bool:
@@ -260,9 +276,12 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     replica's executor processes, which are one process group: another one may be in a method that never ends.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
-    with contextlib.suppress(EOFError, ConnectionError):
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.
+        signal.signal(number, signal.SIG_IGN)
+    with contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _Connection(socket_descriptor, marker_descriptor)
+        os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.
         gc.freeze()
         gc.callbacks.append(_note_collection)
         while True:

@@ -40,7 +40,7 @@ class ExecutorProcess:
     """The replica's end of one executor process, which begins by ``spawn`` or as the result of another's ``fork``."""
 
     def __init__(self, receiver: Receiver) -> None:
-        #: 0 until ``Forked`` has told it, and once the process has ended.
+        #: 0 until ``Forked`` has told it.
         self.pid = 0
         self._receiver = receiver
         self._loop = asyncio.get_running_loop()
@@ -141,7 +141,6 @@ class ExecutorProcess:
         except ConnectionError:
             data = b""
         if not data:
-            self.pid = 0
             self._receiver(self, None)
             self.kill()
             return

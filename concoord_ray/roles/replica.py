@@ -392,7 +392,7 @@ class ReplicaRole:
         if self._service is not None and isinstance(taken, Snapshot):
             self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
-            if self._snapshot_store is not None and not self._is_trial:
+            if self._snapshot_store is not None and (not self._is_trial or self._service.replica.truncation.is_eager):
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
@@ -408,6 +408,8 @@ class ReplicaRole:
             fault = Verdict((error.object_id,), "__getstate__", f"has failed until the log was half full: {error}")
         if fault is not None:
             service.state.tell_leader(fault, now_s)
+            if self._snapshot_store is not None:
+                self._snapshot_store.preserve()
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         service = self._service
@@ -469,6 +471,14 @@ class SnapshotStore:
         """Write a snapshot, unless the disk has one as new; call ``kept`` when it is on disk."""
         if self.schedule.begin(snapshot.slot, learner):
             self._begin(self._write(snapshot, kept, self._discards))
+
+    def preserve(self) -> None:
+        """Keep the newest snapshot for good, as ``before-quarantine-SLOT``: later ones may lack an object."""
+        self._begin(self._preserve())
+
+    async def _preserve(self) -> None:
+        async with self._disk_lock:
+            await asyncio.to_thread(self._files.preserve_newest, "before-quarantine")
 
     def discard(self) -> None:
         """Set aside all snapshots, also one that is being written, because their state is known to be wrong."""

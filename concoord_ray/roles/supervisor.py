@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.roles.directory import Boot
@@ -33,7 +34,7 @@ from concoord_ray.roles.executor import (
 from concoord_ray.roles.node import FailStop
 from concoord_ray.roles.process import ExecutorProcess
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import OUTSIDE_LOG, Reading, Reply, Verdict, verdicts_in
+from concoord_ray.rsm.command import OUTSIDE_LOG, Reading, Reply, Verdict, decode_outline, has_raised
 from concoord_ray.rsm.executor import Applied
 from concoord_ray.rsm.marker import Position
 from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable, header
@@ -51,6 +52,8 @@ _JOB_BYTES = 4 << 20
 _EXECUTING_REPORT_S = 1.0
 #: The most time that one tick counts for: if the whole machine stood still, the method did too.
 _LONGEST_TICK_S = 0.5
+#: The least timeout outside of user code, which a thread of it may still block.
+_OWN_TIMEOUT_S = 30.0
 #: The replica gives up after so many deaths in one slot that no user code is to blame for.
 _UNEXPLAINED_DEATHS = 8
 
@@ -66,22 +69,32 @@ class _Watchdog:
         self.running_s = 0.0
         self._timeout_s = timeout_s
         self._last_death: tuple[int, int] | None = None
+        self._is_hung = False
+        #: Whether the garbage collector was running at each look.
+        self._was_collecting = False
 
     def is_hung(self, process: ExecutorProcess, passed_s: float) -> bool:
-        """Return whether one run of user code has exceeded the timeout."""
+        """Return whether a busy process has made no progress within the timeout."""
         before, at = self.position, process.position()
-        is_same = before is not None and before.step == at.step and (at.object_id != 0 or at.is_collecting)
+        is_same = before is not None and before.step == at.step
         self.position, self.running_s = at, self.running_s + passed_s if is_same else 0.0
-        return self.running_s > self._timeout_s
+        self._was_collecting = at.is_collecting and (self._was_collecting or self.running_s < self._timeout_s / 2)
+        self._is_hung = self.running_s > (self._timeout_s if at.object_id else max(self._timeout_s, _OWN_TIMEOUT_S))
+        return self._is_hung
 
-    def blame(self, process: ExecutorProcess) -> Verdict | None:
+    def reset(self) -> None:
+        """Stop timing, since the process is idle or gone."""
+        self.position, self.running_s, self._is_hung = None, 0.0, False
+
+    def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> Verdict | None:
         """Return the fault of a process that has died or hangs; None if its work should be tried again.
 
-        One death proves nothing, since a busy process that somebody kills is always running something.
+        One death proves nothing, since a busy process that somebody kills is always running something. Nor does one in
+        the garbage collector, if that ``may_collect`` by itself: garbage may be any object's.
         """
-        at, is_hung = process.position(), self.running_s > self._timeout_s
-        self.position, self.running_s = None, 0.0
-        if not at.object_id or at.is_collecting:  # Garbage may be any object's.
+        at, is_hung = process.position(), self._is_hung
+        self.reset()
+        if not at.object_id or (may_collect and (self._was_collecting if is_hung else at.is_collecting)):
             return None
         if is_hung:
             return at.fault(f"did not return within method_timeout_s={self._timeout_s:g}")
@@ -108,6 +121,7 @@ class _Snapshots:
     def begin(self, process: ExecutorProcess) -> None:
         """Have a copy of the executor take the snapshot."""
         self.process = process
+        self.watchdog.reset()
         process.send(Save(self._unsavable))
 
     def receive(self, process: ExecutorProcess, response: Response | None) -> None:
@@ -181,6 +195,10 @@ class Supervisor:
         self._executor.spawn(self._boot)
         self._standby: ExecutorProcess | None = None
         self._needs_standby = True
+        #: Whether the standby lacks threads that a library relies on; and the snapshot that then takes its state to a
+        #: new interpreter.
+        self._lacks_threads = False
+        self._reloading: _Snapshots | None = None
         #: The time and the size of the log that the executor is ahead of the standby.
         self._ahead_s, self._ahead_bytes = 0.0, 0
         #: The executor's unanswered request: a job, the copy that it forks, or the snapshot that it restores.
@@ -192,7 +210,7 @@ class Supervisor:
         """Execute the next decided slots, then reads."""
         for decided in decisions:
             self._log.append(decided.value)
-            for verdict in verdicts_in(decided.value):
+            for verdict in decode_outline(decided.value).verdicts:
                 self._obey(verdict)
         self._reads += reads
         if self._pending is None:
@@ -223,11 +241,14 @@ class Supervisor:
     def tick(self, now_s: float) -> None:
         """Stop user code that has run for too long, and renew the standby."""
         passed_s, self._ticked_at_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S), now_s
-        watchdog, snapshots = self._watchdog, self._snapshots
-        if watchdog.is_hung(self._executor, passed_s):
+        watchdog = self._watchdog
+        if self._pending is None:
+            watchdog.reset()
+        elif watchdog.is_hung(self._executor, passed_s):
             self._receive(self._executor, None)
-        if snapshots.process is not None and snapshots.watchdog.is_hung(snapshots.process, passed_s):
-            self._receive(snapshots.process, None)
+        for snapshots in (self._snapshots, self._reloading):
+            if snapshots and snapshots.process and snapshots.watchdog.is_hung(snapshots.process, passed_s):
+                self._receive(snapshots.process, None)
         at = watchdog.position
         self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
         if self._ahead_bytes:
@@ -242,6 +263,8 @@ class Supervisor:
         if self._standby is not None:
             self._standby.kill()
         self._snapshots.abandon()
+        if self._reloading is not None:
+            self._reloading.abandon()
         self._first.kill_all()
 
     # Requests and responses.
@@ -253,6 +276,9 @@ class Supervisor:
         if self._restoring is not None:
             self._pending = self._restoring
             self._executor.stream(_restoration(self._restoring, self._skip))
+        elif self._reloading is not None and not self._needs_standby:
+            if self._reloading.process is None:
+                self._pending = self._executor.fork()
         elif self._needs_standby or (self._snapshots.taken is not None and self._may_save()):
             self._pending = self._executor.fork()
         elif (job := self._next_job()) is not None:
@@ -284,10 +310,12 @@ class Supervisor:
             self._executed(response)
         elif process is self._snapshots.process:
             self._snapshots.receive(process, response)
+        elif self._reloading is not None and process is self._reloading.process:
+            self._reloading.receive(process, response)
         elif process is self._standby:
             self._standby, self._needs_standby = None, True
         elif type(response) is Forked:
-            self._forked(response.pid)
+            self._forked(response)
         elif type(response) is Failed:
             self._failed(response.fault)
         elif process is self._executor:
@@ -296,6 +324,9 @@ class Supervisor:
 
     def _executed(self, response: Executed) -> None:
         applied, is_replay = response.applied, self._next_slot < self._reported_slot
+        if applied is not None and applied.raised and (fault := self._unexpected(applied.raised)) is not None:
+            self._failed(fault)
+            return
         self._pending = self._restoring = None
         if applied is not None:
             self._next_slot = applied.next_slot
@@ -310,33 +341,41 @@ class Supervisor:
             del self._reads[: len(replies)]
         self._done(None if is_replay else applied, replies)
 
-    def _forked(self, pid: int) -> None:
+    def _forked(self, response: Forked) -> None:
         copy, self._pending = self._pending, None
         assert isinstance(copy, ExecutorProcess)
-        if not pid or not copy.is_open:
+        if not response.pid or not copy.is_open:
             copy.kill()
             text = "The executor cannot fork: its node is short of memory or of processes."
             logger.warning(text)
             self._needs_standby, self._ahead_s = False, 0.0
-            self._snapshots.end(SnapshotFailed(text))
+            (self._reloading or self._snapshots).end(SnapshotFailed(text))
             return
-        copy.pid = pid
+        copy.pid = response.pid
         if not self._needs_standby:
-            self._snapshots.begin(copy)
+            (self._reloading or self._snapshots).begin(copy)
             return
         if self._standby is not None:
             self._standby.kill()
         del self._log[: self._next_slot - self._standby_slot]
         self._verdicts = [each for each in self._verdicts if each.slot >= self._next_slot]
-        self._standby, self._standby_slot = copy, self._next_slot
+        self._standby, self._standby_slot, self._lacks_threads = copy, self._next_slot, response.has_threads
         self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
 
     # Faults.
 
+    def _unexpected(self, raised: list[Verdict]) -> Verdict | None:
+        """Return the first of these calls that did not raise on the leader, as far as the log says (Rule R24)."""
+        for fault in raised if self._standby is not None else ():
+            later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
+            if has_raised(fault, later) is False:
+                return fault
+        return None
+
     def _died(self) -> None:
         self._deaths += 1
+        fault = self._watchdog.blame(self._executor, may_collect=not self._keeps_garbage)
         self._keeps_garbage |= self._executor.position().is_collecting
-        fault = self._watchdog.blame(self._executor)
         if fault is not None:
             self._deaths = 1
             self._failed(fault)
@@ -379,6 +418,9 @@ class Supervisor:
         if self._standby is not None:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
+            if self._lacks_threads and self._reloading is None:
+                self._reloading = _Snapshots(self._boot.config.method_timeout_s)
+                self._reloading.taken = self._reload
         elif self._restoring is not None or self._standby_slot == 0:
             self.close()
             self._spawn()
@@ -386,9 +428,17 @@ class Supervisor:
             raise RuntimeError("the executor process and its standby have both died")
         self._next_slot = self._standby_slot
 
+    def _reload(self, taken: Snapshot | SnapshotFailed, _: Verdict | None) -> None:
+        """Go on in a new interpreter; or in the fork after all, if its state cannot be in a snapshot."""
+        self._reloading = None
+        if isinstance(taken, Snapshot):
+            self.close()
+            self._spawn()
+            self._restoring, self._skip = taken.data, []
+
     def _kill_executor(self) -> None:
         self._executor.kill()
-        self._watchdog.position = None
+        self._watchdog.reset()
         if isinstance(self._pending, ExecutorProcess):
             self._pending.kill()
 

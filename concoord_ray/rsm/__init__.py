@@ -66,4 +66,6 @@ Faults of user code:
   them, they are kept, and run when the object is resumed. Else the error names the slots in doubt.
 - R23. A replica that has executed what a verdict skips rolls back; if it cannot, it takes another's snapshot before it
   leads. Only if no other replica leads does its own state become the ensemble's, and the object's error says so.
+- R24. A replay may run under other libraries. So batches say which earlier calls raised on the leader, and one that
+  raises only in a replay is a fault. With objects of users' classes, slots are dropped as soon as snapshots have them.
 """

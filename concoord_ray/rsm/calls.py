@@ -122,6 +122,11 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The verdicts that these slots carry, and whether one came after calls had run that it skips.
     verdicts: tuple[Verdict, ...] = ()
     is_late: bool = False
+    #: The commands that raised, each as the fault that it is if it did not raise on the leader (Rule R24).
+    raised: list[Verdict] = []
+    last_token: int = 0
+    #: Whether an object of a user's class has been created.
+    has_user_code: bool = False
     #: All quarantined objects; None if they have not changed.
     quarantined: tuple[Quarantine, ...] | None = None
 
@@ -167,8 +172,9 @@ class Calls:
         self._refusing: tuple[int, ...] = ()
         #: Random generators given out in this slot, by object.
         self._draws: dict[int, int] = {}
-        #: False in slots of releases that counted the draws of all objects together.
-        self._draws_apart = True
+        #: Whether this slot is from a release in which random numbers and ids depended on other objects' calls.
+        self._is_legacy = False
+        self._has_user_code = False
         #: Grants of calls that have no answer yet, in order.
         self._grants: dict[tuple[int, int], list[Grant]] = {}
         #: The frozen groups in which something is held.
@@ -184,7 +190,7 @@ class Calls:
         """Return the results of the slots applied since the last call."""
         applied, self._applied = self._applied, Applied()
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
-        applied.waiters = self._parked
+        applied.waiters, applied.last_token, applied.has_user_code = self._parked, self._tokens, self._has_user_code
         if self._may_have_timers:
             applied.next_deadline_ns = self._timers.next_deadline_ns()
             self._may_have_timers = applied.next_deadline_ns is not None
@@ -482,7 +488,7 @@ class Calls:
 
         Other objects' draws do not count, so that a verdict that skips them changes nothing here.
         """
-        object_id = current().object_id if self._draws_apart else 0
+        object_id = 0 if self._is_legacy else current().object_id
         draw = self._draws[object_id] = self._draws.get(object_id, 0) + 1
         return random.Random(f"{self._ensemble}/{self.next_slot}/{draw + (object_id << 32)}")
 

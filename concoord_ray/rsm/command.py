@@ -9,6 +9,7 @@ advances from the last applied stamp at the leader's monotonic rate; ``wall_ns``
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum, IntFlag
 from typing import NamedTuple, Union
 
@@ -96,6 +97,11 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The leader had executed every slot below this one; -1 in logs of earlier releases.
     applied_below: int = -1
     verdicts: tuple[Verdict, ...] = ()
+    #: What a replay must find again (Rule R24): the last fencing token before ``applied_below``; and (slot, object) of
+    #: each call that raised in the last ``checked_slots`` before it.
+    last_token: int = 0
+    checked_slots: int = 0
+    raised: tuple[tuple[int, int], ...] = ()
 
 
 class _Outline(Batch, frozen=True):
@@ -555,9 +561,17 @@ def decode_batch(value: bytes) -> Batch:
     return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_batch(value)
 
 
-def verdicts_in(value: bytes) -> tuple[Verdict, ...]:
-    """Return the verdicts in a slot's value, without decoding its entries."""
-    return () if is_stop_sign(value) else _decode_outline(value).verdicts
+def decode_outline(value: bytes) -> Batch:
+    """Decode a slot's value but for its entries."""
+    return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)
+
+
+def has_raised(fault: Verdict, later: Iterable[Batch]) -> bool | None:
+    """Return whether a call of the fault's object and slot raised on the leader; None if later batches do not say."""
+    batch = next((each for each in later if each.applied_below > fault.slot), None)
+    if batch is None or fault.slot < batch.applied_below - batch.checked_slots:
+        return None
+    return (fault.slot, fault.objects[0]) in batch.raised
 
 
 #: The value that fills a gap in the log.

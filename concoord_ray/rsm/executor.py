@@ -27,7 +27,7 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.membership import Size
 from concoord_ray.rsm import snapshot
 from concoord_ray.rsm.calls import GENERATION_SHIFT, Applied, Calls, as_reply, too_large
-from concoord_ray.rsm.codec import ChunkedBytes, MissingCode
+from concoord_ray.rsm.codec import ChunkedBytes, MissingCode, error_text
 from concoord_ray.rsm.command import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
@@ -106,6 +106,7 @@ _DIGEST_OBJECTS = 64
 _DIGEST_NODES = 500
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
+_ERROR_CHARACTERS = 300
 _OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 
@@ -147,7 +148,9 @@ class Executor(Calls):
             raise Diverged(f"asked to execute slot {slot} when slot {self.next_slot} is next; this replica stops.")
         marker = self._marker
         marker.slot, marker.entry = slot, BEFORE_ENTRIES
-        self._draws, self._draws_apart = {}, batch.applied_below >= 0
+        self._draws, self._is_legacy = {}, batch.applied_below < 0
+        if batch.last_token > self._tokens:  # A verdict has skipped calls that drew some.
+            self._tokens = batch.last_token
         self._refusing = batch.crowded
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
@@ -297,8 +300,13 @@ class Executor(Calls):
             result = self._objects.call(context, command)
             return self._finish(session, entry.seq, command.object_id, command.method, result)
         if isinstance(command, Create):
-            mark(self._objects.next_id, f"{command.class_name}.__init__")
-            return self._create(session, entry, command)
+            object_id, method = self._objects.next_id, f"{command.class_name}.__init__"
+            mark(object_id, method)
+            answer = self._create(session, entry, command)
+            if not self._is_legacy:  # Each takes an id, so that no outcome in a replay shifts those of later objects.
+                self._objects.next_id = object_id + 1
+            self._note_code()
+            return self._note_error(object_id, method, answer)
         if isinstance(command, Delete):
             if self._delete((command.object_id,)):
                 self._collect((command.object_id,))
@@ -306,9 +314,9 @@ class Executor(Calls):
             text = f"The object with id {command.object_id} does not exist, or was deleted already."
             return refuse(NoSuchObject(text))
         if isinstance(command, Construct):
-            return self._construct(session, entry, command)
+            return self._note_error(command.object_id, "__init__", self._construct(session, entry, command))
         if isinstance(command, Upgrade):
-            return self._upgrade(command)
+            return self._note_error(command.object_id, "the upgrade", self._upgrade(command))
         if isinstance(command, Resume):
             return self._resume_object(command)
         if isinstance(command, DiscardCalls):
@@ -349,9 +357,18 @@ class Executor(Calls):
             said = answer.payload
         elif answer is result:  # It was pickled already, and pickles of equal values differ: only the outcome counts.
             said = b""
+            self._note_error(object_id, method, answer)
         else:
             said = reply_digest(answer.outcome, answer.payload, result, seed=self.next_slot)
         self._replies.add(self._objects.class_name(object_id), method, _OUTCOME_BYTES[answer.outcome] + said, object_id)
+        return answer
+
+    def _note_error(self, object_id: int, method: str, answer: Answer) -> Answer:
+        """Report an answer that is an exception in ``Applied.raised``. Returns the answer."""
+        if answer.outcome is Outcome.RAISED:
+            error = error_text(answer.payload).rstrip().rpartition("\n")[2][:_ERROR_CHARACTERS]
+            cause = f"returned when it was called, and raises when it is replayed: {error}"
+            self._applied.raised.append(Verdict((object_id,), method, cause, self.next_slot, self._marker.entry, True))
         return answer
 
     def _create(self, session: Session, entry: Entry, command: Create) -> Answer:
@@ -384,6 +401,9 @@ class Executor(Calls):
             self._collect((context.object_id,))
         return answer
 
+    def _note_code(self) -> None:
+        self._has_user_code = any(code.stored.python for code in self._objects.library.codes.values())
+
     def _keep_objects(self, command: Keep) -> None:
         keepers, session, what = self._keepers, command.session, command.what
         holds = command.holds or keepers.kept_by(session)
@@ -401,7 +421,7 @@ class Executor(Calls):
         garbage: dict[int, None] = {}
         for object_id in object_ids:
             group = self._objects.group(object_id)
-            if group is not None and object_id not in garbage:
+            if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
                 garbage.update(dict.fromkeys(self._objects.garbage(self._own_context(), group, self._keepers.is_kept)))
         self._delete(garbage)
 
@@ -583,6 +603,7 @@ class Executor(Calls):
         self._applied.quarantined = self.quarantined
         self._may_have_timers = True
         self._tokens = max(self._tokens, self._first_token)
+        self._note_code()
         self._frozen_with_holders = []
         self._note_holders(self._objects.groups())
         self._applied.opened.extend((session.id, session.ttl_ns) for session in self._sessions.values())

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import pickletools
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -34,6 +35,7 @@ from concoord_ray.rsm.command import (
     Upgrade,
     Verdict,
     decode_command,
+    has_raised,
 )
 from concoord_ray.rsm.groups import owner_of
 from concoord_ray.rsm.marker import MARKER, mark
@@ -113,12 +115,19 @@ class Quarantines:
         found = ((self._executor.objects.info(each), case) for each, case in self._state.cases.items())
         return tuple(_described(info, case.verdict) for info, case in found if info is not None)
 
+    def has_kept_calls(self, object_id: int) -> bool:
+        """Return whether calls are kept for an object. These may store it in another, so it must not be collected."""
+        case = self._state.cases.get(object_id)
+        return case is not None and case.incident != 0
+
     def tidy(self) -> bool:
         """Forget objects that are deleted or thawed, and incidents that no object needs. Returns whether any were."""
         state, executor = self._state, self._executor
-        ended = [each for each in state.cases if not (executor.objects.info(each) and executor.is_frozen(each))]
+        ended = {each for each in state.cases if not (executor.objects.info(each) and executor.is_frozen(each))}
+        waiting = {case.component for each, case in state.cases.items() if case.incident and each not in ended}
         for each in ended:
-            del state.cases[each]
+            if state.cases[each].component not in waiting:  # Else the others' kept calls still need its part in them.
+                del state.cases[each]
         needed = {case.incident for case in state.cases.values()}
         state.incidents = {key: each for key, each in state.incidents.items() if key in needed or self._records(key)}
         return bool(ended)
@@ -297,10 +306,16 @@ class Quarantines:
         scratch = executor.scratch(incident.snapshot, skip=unreadable - component.keys())
         for each in scratch.unreadable.keys() - component.keys():
             scratch.freeze(each, refuse(_KEPT))
-        for batch in incident.batches:
+        batches = incident.batches
+        for index, batch in enumerate(batches):
             scratch.apply_batch(scratch.next_slot, batch, verdicts)
-            scratch.take_applied()
-        for each in {min(component.keys() & scratch.objects.group_of(each), default=each) for each in component}:
+            for fault in scratch.take_applied().raised:
+                if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
+                    raise CannotExecute(fault)
+        existing = set(filter(executor.objects.info, component))
+        for each in sorted(
+            {min(existing.intersection(scratch.objects.group_of(each)), default=each) for each in existing}
+        ):
             info = executor.objects.info(each)
             assert info is not None
             scratch.freeze(each, refuse(_error(info, component[each].verdict, len(component) - 1)))

@@ -67,6 +67,8 @@ _ENTRY_BYTES = 32
 _ACK_BYTES = 18
 
 _MAX_BATCH_COMMANDS = 4096
+#: The most calls that a batch lists as having raised.
+_MAX_RAISED = 32
 _MAX_BATCH_BYTES = 4 << 20
 _MAX_BYTES_IN_FLIGHT = 16 << 20
 
@@ -362,6 +364,9 @@ class Service:
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
         self.applied_slot = 0
+        #: For the next batch: the last fencing token, and the calls that have raised from ``_checked_slot`` on.
+        self._last_token = self._checked_slot = 0
+        self._raised: dict[tuple[int, int], None] = {}
         self.quarantined: tuple[Quarantine, ...] = ()
 
     def wants_flush(self) -> bool:
@@ -473,7 +478,12 @@ class Service:
             self.readings.applied(applied.next_slot)
         self._next_deadline_ns = applied.next_deadline_ns
         self._backlog.applied(applied.next_slot)
-        self._overfull = applied.crowded
+        self._overfull, self._last_token = applied.crowded, applied.last_token
+        self.replica.truncation.is_eager = applied.has_user_code  # Its libraries may change before a replay.
+        if applied.raised:
+            self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
+            self._raised, self._checked_slot = {}, applied.next_slot
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
         if applied.quarantined is not None:
@@ -589,7 +599,11 @@ class Service:
         self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()
     ) -> None:
         self._stamped_ns = self._now_ns(now_s)
-        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, self.applied_slot, verdicts)
+        applied, raised = self.applied_slot, tuple(self._raised)
+        outcomes = self._last_token, applied - self._checked_slot, raised
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes)
+        self._checked_slot = applied
+        self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
 
     def _now_ns(self, now_s: float) -> int:
@@ -633,6 +647,7 @@ class Service:
         was_leader, self._standing = self._standing[0], standing
         if replica.is_leader and not was_leader:
             self._stamped_ns = self._stamped_slot = -1
+            self._checked_slot = self.applied_slot
             self._restart_leases(now_s)
         elif was_leader and not replica.is_leader:
             self._routes.clear()

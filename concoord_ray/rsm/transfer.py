@@ -20,7 +20,7 @@ from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import OUTSIDE_LOG, Verdict
+from concoord_ray.rsm.command import Verdict
 from concoord_ray.rsm.digest import Comparison, DigestReport, Reinstall
 from concoord_ray.rsm.snapshot import header as snapshot_header
 from concoord_ray.rsm.verdicts import Verdicts
@@ -356,7 +356,7 @@ class StateKeeping:
         self._replica = replica
         #: Tells whether snapshots can be taken at all.
         self.trials = Trials()
-        self._trial_is_due = False
+        self._trial_is_due = self._is_asked_to_try = False
         replica.truncation.keep_from = self.trials.keep_from
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
@@ -377,7 +377,7 @@ class StateKeeping:
     @property
     def wants_trial(self) -> bool:
         """Whether to take a snapshot as a trial."""
-        return self._trial_is_due and not self.is_wrong
+        return (self._trial_is_due or self._is_asked_to_try) and not self.is_wrong
 
     def made(self, snapshot: Snapshot, now_s: float) -> None:
         """Send a new snapshot of this replica's state to all that wait for one."""
@@ -400,7 +400,7 @@ class StateKeeping:
             self._send_all(self._source.none())
 
     def _tried(self) -> None:
-        self._trial_is_due = False
+        self._trial_is_due = self._is_asked_to_try = False
         self._replica.truncation.keep_from = self.trials.keep_from
 
     def reached(self, report: DigestReport, now_s: float) -> None:
@@ -436,8 +436,10 @@ class StateKeeping:
                 self.go_on_from(snapshot.data, now_s)
         elif isinstance(message, DigestReport):
             self._compare(source, message, now_s)
-        elif isinstance(message, Verdict):
+        elif isinstance(message, Verdict) and source == self._replica.me:
             self.verdicts.report(message)
+        elif isinstance(message, Verdict):  # A follower's snapshot has failed. The fault may be its node's.
+            self._is_asked_to_try = True
         else:
             self._obey(message, now_s)
 
@@ -487,14 +489,14 @@ class StateKeeping:
 
     def _stopped_slot(self) -> int | None:
         """Return the slot that this follower cannot execute, if any."""
-        fault = self.verdicts.fault
-        return None if fault is None or fault.slot == OUTSIDE_LOG or self._replica.is_leader else fault.slot
+        slot = self._replica.truncation.stopped_slot
+        return None if slot == NEVER or self._replica.is_leader else slot
 
     def _answer(self, source: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         if self.is_wrong:
             return of_no_use(pull.above)
-        log, fault = self._replica.learner, self.verdicts.fault
-        next_slot = log.next_slot if fault is None else self._replica.truncation.applied_slot
+        log = self._replica.learner
+        next_slot = min(log.next_slot, self._replica.truncation.stopped_slot)
         return self._source.pull(source, pull, log.first_slot, next_slot, now_s)
 
     def _above(self) -> int:

@@ -7,9 +7,10 @@ import math
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.rsm.command import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict, decode_batch
+from concoord_ray.rsm.command import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict, decode_outline, has_raised
 
 #: Heartbeats in which other replicas can report that they have survived a slot.
 _GRACE_HEARTBEATS = 3
@@ -35,6 +36,7 @@ class Verdicts:
         """Record the fault at which the executor waits, None if it does not."""
         if fault is not self.fault:
             self.fault, self.fault_at_s, self._is_proposed = fault, now_s, False
+            self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: Verdict) -> None:
         """Have a fault outside the log proposed. Only a leader does; the fault will be found again."""
@@ -86,8 +88,9 @@ class Verdicts:
             return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
         if fault.slot >= below:
             return fault
-        later = replica.learner.page(fault.slot, replica.learner.log_bytes)
-        has_run = replica.truncation.applied_slot > fault.slot or any(
-            decode_batch(each.value).applied_below > fault.slot for each in later
-        )
-        return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)
+        later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
+        creates = fault.method.endswith(".__init__")  # No object would be left to say that the call was undone.
+        if creates and has_raised(fault, later):
+            return fault
+        has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
+        return replace(fault, answered_below=below, keeps_calls=has_run or creates or fault.is_missing_code)

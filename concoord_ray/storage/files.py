@@ -24,6 +24,7 @@ import logging
 import os
 import re
 import secrets
+import shutil
 import struct
 import sys
 import time
@@ -443,6 +444,13 @@ class SnapshotFiles:
                 self._refuse_strangers(path, header)
                 return header.slot, data
         return None
+
+    def preserve_newest(self, prefix: str) -> None:
+        """Copy the newest snapshot, if there is one, to a file that is never removed."""
+        with machine_faults(self.directory):
+            for path in newest_first(self.directory)[:1]:
+                if not (kept := self.directory / f"{prefix}-{slot_of(path)}").exists():
+                    shutil.copyfile(path, kept)
 
     def set_all_aside(self) -> None:
         """Set all snapshots aside, because their state may be wrong."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import importlib
 import os
 import signal
@@ -67,6 +68,19 @@ class Buggy:
         """Leave a cycle with a deadly finalizer to the garbage collector."""
         garbage: Any = Buggy()
         garbage.itself, garbage.bugs["del"] = garbage, "crash"
+
+    def misbehave(self, how: str) -> None:
+        if how == "collect":
+            self.litter()
+            gc.collect()
+        elif how == "signal":
+            os.kill(0, signal.SIGTERM)
+        elif os.fork() == 0:
+            sys.exit(0)
+
+    def use_library(self, name: str) -> int:
+        self.total += getattr(importlib.import_module("renamed_library"), name)(1).n
+        return self.total
 
     def churn(self) -> int:
         return len([[each] for each in range(300_000)])
@@ -208,6 +222,14 @@ def test_the_method_that_collects_deadly_garbage_is_not_blamed(here: Members) ->
     assert call(here, here.create(Buggy).object_id, "churn") == 300_000
 
 
+@pytest.mark.parametrize("how", ["collect", "signal", "fork"])
+def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Members, how: str) -> None:
+    with pytest.raises(Quarantined) if how == "collect" else contextlib.nullcontext():
+        call(here, here.create(Buggy).object_id, "misbehave", how)
+    counter = here.create(Counter).object_id
+    assert [call(here, counter, "increment") for _ in range(5)] == [1, 2, 3, 4, 5]
+
+
 @pytest.mark.parametrize("victim", ["_executor", "_standby"])
 def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: str) -> None:
     counter, supervisor = here.create(Counter).object_id, here.roles[Role.REPLICA, 0]._supervisor
@@ -266,6 +288,9 @@ class Library:
         self._file.write_text(
             f"import os\nclass {name}:\n    def __init__(self, n): self.n = n\n"
             f"    def __setstate__(self, state): {bug}; vars(self).update(state)\n"
+            "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(1)\n"
+            f"def pooled(n): return pool.submit({name}, n).result()\n"
+            f"def scaled(n): return {name}(n * {len(name)})\n"
         )
 
 
@@ -295,9 +320,10 @@ def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: 
 
 
 @SLOW
-@pytest.mark.parametrize("replicas", [1, 3])
-@pytest.mark.parametrize("is_saved", [False, True], ids=["in the log", "in a snapshot"])
-@pytest.mark.parametrize("release", [("Renamed",), ("Row", "os.abort()")], ids=["renamed", "crashes"])
+@pytest.mark.parametrize(("is_saved", "replicas"), [(False, 1), (False, 3), (True, 3)])
+@pytest.mark.parametrize(
+    "release", [("Renamed",), ("Row", "os.abort()"), ("Row", "1 / 0")], ids=["renamed", "crashes", "raises"]
+)
 def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
     library: Library, tmp_path: Path, release: tuple[str, ...], is_saved: bool, replicas: int
 ) -> None:
@@ -340,3 +366,48 @@ def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Libr
         assert here.client.call(DiscardCalls(rows)) == 2
         here.client.call(Resume(rows))
         assert call(here, rows, "keys") == ["a"]
+
+
+@SLOW
+def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object(library: Library) -> None:
+    with members(**QUICK) as here:
+        with pytest.raises(TypeError):
+            here.create(Map, library.row(0), name="rows")
+        rows = here.create(Map, {"a": library.row(1)}, name="rows").object_id
+        counter, stored, lock = (here.create(cls).object_id for cls in (Counter, Lock, Lock))
+        call(here, rows, "set", "b", [Handle(each, here.ensemble) for each in (counter, stored)])
+        call(here, counter, "increment", 5)
+        token = [call(here, each, "acquire_fenced") for each in (stored, lock)][-1]
+        library.release("Renamed")
+        restart(here)
+        assert call(here, lock, "inspect").holders[0].token == token
+        here.client.call(Delete(rows))
+        library.release("Row")
+        restart(here)
+        here.client.call(Resume(counter))
+        assert call(here, counter, "increment") == 6
+
+
+@SLOW
+@pytest.mark.usefixtures("library")
+def test_the_threads_of_a_library_work_after_a_rollback() -> None:
+    with members(**QUICK) as here:
+        pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
+        assert call(here, pooled, "use_library", "pooled") == 1
+        until(lambda: here.roles[Role.REPLICA, 0]._supervisor._lacks_threads)
+        with pytest.raises(Quarantined):
+            call(here, bad, "add", "crash")
+        assert call(here, pooled, "use_library", "pooled") == 2
+
+
+@SLOW
+def test_a_library_with_other_results_does_not_change_the_past(library: Library, tmp_path: Path) -> None:
+    with members(replicas=3, storage=str(tmp_path / "data"), **QUICK) as here:
+        user = here.create(Buggy).object_id
+        assert call(here, user, "use_library", "scaled") == 3
+        slot, roles = max(here.applied_slots()), [here.roles[Role.REPLICA, index] for index in range(3)]
+        until(lambda: all(role._service.replica.learner.first_slot >= slot for role in roles))
+        call(here, user, "add")  # The acceptor has heard of the truncation.
+        library.release("Renamed")
+        restart(here)
+        assert call(here, user, "read") == 4
