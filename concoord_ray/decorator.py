@@ -28,8 +28,9 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.handle import Handle, resolved, resolved_async
 from concoord_ray.rsm.classes import found_at, goes_by_value, pin, read_again, replicable, version_of
 from concoord_ray.rsm.codec import encode, encode_arguments, encode_class
-from concoord_ray.rsm.command import PLAIN_TYPES, About, Create, ObjectInfo, Upgrade, encode_message
+from concoord_ray.rsm.command import PLAIN_TYPES, About, Create, Lookup, ObjectInfo, Upgrade, encode_message
 from concoord_ray.rsm.context import executing
+from concoord_ray.rsm.identity import package_of
 from concoord_ray.rsm.library import PYTHON, OtherPython
 from concoord_ray.rsm.methods import OnClass, check_names, functions, method_flags, method_help, static
 
@@ -398,7 +399,8 @@ def upgrade(
 
     State, identity, holders and waiters stay, and all handles reach the new code. ``migrate(obj)`` adapts the object's
     attributes, and must be deterministic, like a method. If it raises, so does this call, and nothing has changed.
-    Stored values get the new versions of the classes that ``cls`` uses, and of ``classes``. A quarantine ends.
+    Stored values get the new versions of the classes that ``cls`` uses, of the others of its package that this
+    process has imported, and of ``classes``. A quarantine ends.
 
     Safe to repeat: if the object has this version already, ``migrate`` does not run again. If it has had the version
     before, as when an old worker starts again, it keeps its later one, and EditedClassWarning says so. ``force=True``
@@ -436,18 +438,25 @@ def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
     return {shipped.about.class_id: shipped.encoded for shipped in map(_shipped, classes)}
 
 
+def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+    found = (found_at(*place.partition(":")[::2]) for place in places)
+    return _by_id(each for each in found if isinstance(each, type))
+
+
 def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
-    """Send an upgrade; again with this process's version of each class that the replicas have for another Python."""
+    """Send an upgrade with this process's version of stored classes: of the same package, or of another Python."""
+    client, package = handle.concoord_attachment().client, package_of(command.about.module)
+    stored = client.call(Lookup("", command.object_id, stored_classes=True), readonly=True)
+    spares = _own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
-            info: ObjectInfo = handle.concoord_attachment().client.call(command)
+            info: ObjectInfo = client.call(msgspec.structs.replace(command, spares=spares))
             return info
         except OtherPython as error:
-            found = found_at(*error.place.partition(":")[::2])
-            spares = {**command.spares, **_by_id([found] if isinstance(found, type) else [])}
-            if spares.keys() == command.spares.keys():
+            missing = _own_versions([error.place])
+            if missing.keys() <= spares.keys():
                 raise
-            command = msgspec.structs.replace(command, spares=spares)
+            spares.update(missing)
 
 
 def attach_or_init(ensemble: str) -> Attachment:

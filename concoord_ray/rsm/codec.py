@@ -416,10 +416,12 @@ class Finder:
         self._given = makers
         self._resolve = resolve
 
-    @cached_property
+    @property
     def _makers(self) -> Makers:
         """The makers, created on first use: most values need none."""
-        return self._given() if callable(self._given) else self._given
+        if callable(self._given):
+            self._given = self._given()
+        return self._given
 
     def persistent_load(self, pid: Any) -> Any:
         """See ``pickle.Unpickler``."""

@@ -235,7 +235,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     classes: dict[bytes, bytes] = {}
     #: Whether to do it even if the object has, or has had, these versions.
     force: bool = False
-    #: As ``classes``, but only to stand in for code that another Python has compiled.
+    #: As ``classes``, but chosen by the caller's process: these alone do not make a new version.
     spares: dict[bytes, bytes] = {}
 
 
@@ -276,6 +276,8 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
 
     name: str
     object_id: int = 0
+    #: Return instead "module:Class" of the classes that its group was given in arguments.
+    stored_classes: bool = False
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):

@@ -628,6 +628,8 @@ class Executor(Calls):
 
     def _look_up(self, command: Command) -> bytes | Answer:
         """Answer a read that is no call of a method."""
+        if isinstance(command, Lookup) and command.stored_classes:
+            return value(self._objects.stored_classes(command.object_id))
         if isinstance(command, Lookup) and command.object_id:
             info = self._objects.info(command.object_id)
             return no_such_id(command.object_id) if info is None else value(info)

@@ -2,7 +2,7 @@
 
 They are a series of pickles with one memo: (instances by id, guard queues by id, ties); then any number of
 (object, attributes) if the graph had to be written out of order; and last a dict of the deleted members' instances.
-Code is referred to by persistent ids, (code id, reference), where a reference is one of:
+Code is referred to as (code id, reference), where a reference is one of:
 
 - ``("class", version id, "module:Class", fields)``
 - ``("part", name)``: a function or the value of a variable; see ``library.Parts``
@@ -16,7 +16,7 @@ import marshal
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn
 
@@ -29,14 +29,14 @@ from concoord_ray.rsm.context import CallContext, deep_stack, entered
 from concoord_ray.rsm.digest import address
 from concoord_ray.rsm.groups import Group, Record
 from concoord_ray.rsm.identity import ClassTable
-from concoord_ray.rsm.library import PYTHON, Code, Library, OtherPython, Parts, StoredCode
+from concoord_ray.rsm.library import PYTHON, Code, Library, OtherPython, Parts, StoredCode, state_in_code
 from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.methods import static
 from concoord_ray.rsm.pickling import StatePickler, failure, is_too_deep, runs_to_restore
 from concoord_ray.rsm.wait_queue import Effects, GuardQueue, Primitive, ReadOnlyEffects
 
 Reference = tuple[Any, ...]
-#: Persistent ids by address.
+#: References to code, by address.
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 
@@ -98,7 +98,7 @@ class _Input(ChunkedReader):
 
 
 class _DataPickler(StatePickler):
-    """Pickles the data of groups that have only this package's code, or installed code."""
+    """Pickles the data of one group after another, with references for what is in ``exports``."""
 
     def __init__(self, writer: Writer) -> None:
         self._output = _Output()
@@ -136,6 +136,8 @@ class _DataPickler(StatePickler):
         kind, at = type(obj), address(obj)
         if at in self._by_name:
             return self._by_name[at][1]
+        if at in self.exports:
+            return _supplied, ("code", *self._reference(at))
         if obj is self._writer.effects:
             return _supplied, ("effects",)
         if kind is CodeType:
@@ -159,6 +161,12 @@ class _DataPickler(StatePickler):
                 return _reduce_member(self._members[at])
         return reduced
 
+    def _reference(self, at: int) -> tuple[bytes, Reference]:
+        code_id, (kind, name, *_) = self.exports[at]
+        if kind == "part":
+            self._writer.referred[code_id][name] = None
+        return self.exports[at]
+
     def _reduce_function_or_class(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
         if type(obj) is not FunctionType:
@@ -172,7 +180,18 @@ class _DataPickler(StatePickler):
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
         """See ``cloudpickle.Pickler``. A function that a method has created keeps sharing the method's globals."""
         code, namespace, *rest = super()._function_getnewargs(function)
-        return code, function.__globals__ if address(function.__globals__) in self.exports else namespace, *rest
+        exported = self.exports.get(address(function.__globals__))
+        return code, namespace if exported is None else _Globals(*exported), *rest
+
+
+class _Globals(NamedTuple):
+    """Stands for exported globals."""
+
+    code_id: bytes
+    reference: Reference
+
+    def __reduce__(self) -> Any:
+        return _supplied, ("code", *self)
 
 
 def _reduce_member(record: Record) -> Any:
@@ -186,13 +205,10 @@ def _reduce_member(record: Record) -> Any:
 
 
 class _LinkingPickler(_DataPickler):
-    """Pickles data that may refer to code that was sent by value."""
+    """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. Three times as slow."""
 
     def persistent_id(self, obj: Any) -> Any:
-        found = self.exports.get(address(obj))
-        if found is not None and found[1][0] == "part":
-            self._writer.referred[found[0]][found[1][1]] = None
-        return found
+        return self._reference(address(obj)) if address(obj) in self.exports else None
 
 
 class _OutOfOrder(_LinkingPickler):
@@ -265,10 +281,7 @@ class _CodePickler(StatePickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if self._is_of_group(obj):
-            raise TypeError(
-                f"a class attribute or global holds a {type(obj).__name__}, which is the state of a replicated object: "
-                f"keep it in an attribute of self"
-            )
+            raise state_in_code("a class attribute or global", obj)
         if type(obj) not in self._ordinary:
             self.restores_itself = self.restores_itself or runs_to_restore(obj)
         return super().reducer_override(obj)
@@ -285,6 +298,7 @@ class Writer:
         self.bytecode: dict[int, str] = {}
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
+        self._with_collections: set[Code] = set()
         self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
 
     def write(self, group: Group, ties: Sequence[Any]) -> ChunkedBytes:
@@ -303,7 +317,8 @@ class Writer:
         return Reached(set(pickler.reached), pickler.owners, pickler.classes)
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
-        pickler = self._linking if self._exports_of(group.codes) else self._plain
+        self._exports_of(group.codes)
+        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._linking
         data = None
         try:
             data = self._pickle(pickler, group, value)
@@ -330,6 +345,8 @@ class Writer:
             for code in reversed(codes):
                 parts = self._reader.parts(code)
                 self.referred.setdefault(code.id, {})
+                if any(type(each) in (list, dict, set, bytearray) for each in parts.values.values()):
+                    self._with_collections.add(code)
                 self.bytecode.update((address(each), name) for name, each in parts.bytecode.items())
                 names = {address(each): name for name, each in code.all_names().items()}
                 references = [
@@ -409,11 +426,22 @@ class Reader:
         self._table = ClassTable(library.by_id)
         self._object_id = 0
 
+    @cached_property
+    def _makers(self) -> Makers:
+        return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
+
     def parts(self, code: Code) -> Parts:
         """Return the parts of a loaded code."""
         if code not in self._parts:
             self._parts[code] = Parts(code.classes.values())
         return self._parts[code]
+
+    def load_code(self, group: Group, code: Code) -> None:
+        """Load a code ahead of the groups that use it. ``group`` is one of them, and gets the blame for a crash."""
+        object_id = next(iter(group.members))
+        mark(object_id, "__setstate__")
+        with loading(self._effects, object_id):
+            self._library.load(code)
 
     def load(self, group: Group, data: ChunkedBytes) -> Loaded:
         """Load data of a group, which stays as it is. Raises whatever unpickling raises."""
@@ -428,13 +456,13 @@ class Reader:
 
     def _prepare(self, group: Group) -> None:
         for code in group.codes:
-            self._library.load(code)
+            if code.is_runnable:  # Another Python's code is missed only if the data refer to it.
+                self._library.load(code)
 
     def _unpickle(self, data: ChunkedBytes) -> tuple[Any, dict[int, Any]]:
         file = _Input(data, 0)
         file.object_id = self._object_id
-        makers = {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
-        unpickler = self._unpickler(file, makers)
+        unpickler = self._unpickler(file, self._makers)
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
@@ -446,6 +474,8 @@ class Reader:
     def _supply(self, what: str, *args: Any) -> Any:
         if what == "effects":
             return self._effects
+        if what == "code":
+            return self._resolve(*args)
         if what == "bytecode":
             name, python, marshalled = args
             return marshal.loads(marshalled) if python == PYTHON else self._recompiled(name, python)
@@ -456,10 +486,12 @@ class Reader:
         raise OtherPython(f"the function {name}", python)
 
     def _class_of(self, object_id: int, code_id: bytes) -> Any:
-        return self._library.codes[code_id].cls
+        return self._library.load(self._library.codes[code_id]).cls
 
     def _resolve(self, code_id: bytes, reference: Reference) -> Any:
         code, kind, name = self._library.codes[code_id], reference[0], reference[1]
+        if code.cls is None:
+            self._library.load(code)
         if kind == "class":
             return code.classes[name]
         if kind == "globals":

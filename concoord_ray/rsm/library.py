@@ -34,6 +34,7 @@ from concoord_ray.rsm.digest import PLAIN, address, digest
 from concoord_ray.rsm.identity import ClassTable, is_of_library, package_of
 from concoord_ray.rsm.methods import functions
 from concoord_ray.rsm.pickling import StatePickler
+from concoord_ray.rsm.wait_queue import Primitive
 
 PYTHON = sys.version_info[:2]
 #: Begins the name of a class that was defined in a function.
@@ -126,6 +127,12 @@ class Code:
         """Return whether it has its own class of a name, or may import one."""
         return place in self.names or package_of(place) in self.stored.installed
 
+    def check_variables(self, instance: Any) -> None:
+        """Raise TypeError if a class attribute or global holds a new object, or a primitive."""
+        for name, value in Parts(self.classes.values()).values.items():
+            if value is instance or issubclass(type(value), Primitive):
+                raise state_in_code(name, value)
+
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, and the classes that were defined in functions, as far as their names tell them apart."""
         local = [(LOCAL + name_of(each), each) for each in self.classes.values() if not version_of(each).place]
@@ -138,6 +145,14 @@ class Code:
         self.classes = {version_of(each).id: each for each in classes}
         self.names = {version_of(each).place: each for each in reversed(self.classes.values())}
         self.names.pop("", None)
+
+
+def state_in_code(where: str, value: Any) -> TypeError:
+    """Return the error for state of a group in code, of which a snapshot would restore a copy."""
+    return TypeError(
+        f"{where} holds a {type(value).__name__}, which is the state of a replicated object, and cannot be a part of "
+        f"its code: keep it in an attribute of self"
+    )
 
 
 class ClassCollector(StatePickler):

@@ -173,6 +173,8 @@ class ObjectTable:
             args, kwargs = self._kept_arguments(record, Call(object_id, "__init__", "", command.args), given)
             record.instance = record.code.cls(*args, **kwargs)
             check(record.instance, [self._objects[other].instance for other in given])
+            if command.about.python and record.code.users == 1:  # Older logs are replayed as they ran.
+                record.code.check_variables(record.instance)
             return record.info
 
         info = run(context, construct)
@@ -411,15 +413,26 @@ class ObjectTable:
         group = self.group(object_id)
         return () if group is None else tuple(sorted(group.members))
 
+    def stored_classes(self, object_id: int) -> list[str]:
+        """Return "module:Class" of the classes that an object's group was given in arguments."""
+        group = self.group(object_id) or Group()
+        own = {record.code for record in group.members.values()}
+        return [place for code in group.codes if code not in own for place in code.names or (code.stored.place,)]
+
     def stop_guards(self, group: Group) -> None:
         """Evaluate no guards of a group any more, whose waiting calls were answered."""
         for object_id in group.members:
             self._waiting.pop(object_id, None)
 
-    def load(self, group: Group) -> None:
-        """Load a frozen group's data, if they are not loaded. Raises whatever unpickling raises."""
-        if group.data is not None:
-            group.install(*Reader(self.library, self._effects).load(group, group.data))
+    def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
+        """Load a group's data, if they are not loaded, and return their ties. Raises whatever unpickling raises."""
+        if group.data is None:
+            return []
+        loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
+        group.install(*loaded)
+        if not all(code.is_runnable for code in group.codes):  # The data have not needed these.
+            self._set_codes(group, [code for code in group.codes if code.is_runnable])
+        return loaded.ties
 
     def replace_group(self, new: Group) -> None:
         """Put a group in the place of those that its members are in. Members that do not exist here are deleted."""

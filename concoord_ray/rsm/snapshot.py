@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import struct
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import msgspec
@@ -378,29 +378,31 @@ def load(state: State, host: Host, skip: Collection[int]) -> dict[int, str]:
     """Load the groups that are not frozen, and have no member in ``skip``. Returns why others are not, by member."""
     table: ObjectTable = state["_objects"]
     reader, skipped = Reader(table.library, host), frozenset(skip)
-    unreadable: dict[int, str] = {}
+    groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
+    crashed = "the last attempt to load it crashed or did not end"
+    failures = {group: crashed for group in groups if not skipped.isdisjoint(group.members)}
     ties: dict[Group | None, list[Any]] = {}
-    arrival = {code: index for index, code in enumerate(table.library.codes.values())}
-    # Code is loaded in the order in which it arrived: a class shares its globals with the first code that has it.
-    for group in sorted(table.groups(), key=lambda each: max(map(arrival.__getitem__, each.codes))):
-        if group.frozen is not None or group.data is None:
-            continue
-        if not skipped.isdisjoint(group.members):
-            unreadable.update(dict.fromkeys(group.members, "the last attempt to load it crashed or did not end"))
-            continue
+
+    def attempt(group: Group, step: Callable[..., Any], *args: Any) -> Any:
         try:
-            loaded = reader.load(group, group.data)
+            return None if group in failures else step(group, *args)
         except BaseException as error:  # User code may raise anything.
             if is_out_of_memory(error):
                 raise
-            unreadable.update(dict.fromkeys(group.members, told(error) + raised_in(error)))
-        else:
-            group.install(*loaded)
-            ties[group] = loaded.ties
+            failures[group] = told(error) + raised_in(error)
+            return None
+
+    users = {code: group for group in reversed(groups) if group not in failures for code in group.codes}
+    for code in table.library.codes.values():  # In order of arrival: a class has the globals of its first code.
+        if code in users and code.is_runnable and users[code].data:
+            attempt(users[code], reader.load_code, code)
+    for group in groups:
+        if loaded := attempt(group, table.load, reader):
+            ties[group] = loaded
 
     def loaded_tie(tie: Any) -> Any:
         group = table.group(owner_of(tie))
         return ties[group][tie.index] if group in ties else tie
 
     Ties(state["_sessions"], state["_timers"], state["_grants"]).replace(loaded_tie)
-    return dict(sorted(unreadable.items()))
+    return dict(sorted((member, reason) for group, reason in failures.items() for member in group.members))

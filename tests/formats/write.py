@@ -14,6 +14,7 @@ import msgspec
 
 import concoord_ray as concoord
 from concoord_ray import objects
+from concoord_ray.rsm.classes import ship_by_value
 from concoord_ray.rsm.command import CloseSession, Delete, encode_message
 from concoord_ray.rsm.snapshot import STATE_FORMAT
 from concoord_ray.storage.files import write_file
@@ -58,6 +59,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     waiter.park(ids["Event"], "wait", 5)
     gone.call(_create(holder, "lingering", concoord.Lock), "acquire", linger=5)
     gone.send(CloseSession())
+    holder.call(ids["Map"], "set", "a", app.Key(1))  # Replaced below, so that the map does not need this class.
     holder.call(ids["Counter"], "increment", 41)
     holder.call(ids["Map"], "set", "a", [1, (2.5, None)], 3600)
     holder.call(ids["jobs"], "add", app.Key(1), app.State.DONE)
@@ -71,7 +73,8 @@ def main() -> None:
     if backup.exists():
         raise SystemExit(f"{backup.name} exists.")
     for name in (app.__name__, "dataclasses", "reprlib"):  # Functions take the paths of their modules along.
-        sys.modules[name].__file__ = f"{name}.py"
+        ship_by_value(name.partition(".")[0])  # Decided by the true path.
+        sys.modules[name].__file__ = name.replace(".", "/") + ".py"
     holder, ids = first_half()
     log = holder.log
     assert isinstance(log, RestoredLog)

@@ -70,23 +70,27 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
     """The application is an installed package that the replicas lack. Workers of all releases run to the end."""
     own_ensemble("releases", storage=str(tmp_path / "data"), session_ttl_s=60.0)
     workers = []
-    for release in (1, 2, 3):
+
+    def deploy(release: int, *, by_command: bool = False) -> None:
         folder = tmp_path / str(release) / "site-packages"
         folder.mkdir(parents=True)
         (folder / "tally.py").write_text(TALLY.format(release=release))
-        if release == 3:
+        if by_command:
             arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--name", "releases"
-            assert "'tally' has version 3" in drivers.command(*arguments, cwd=folder).finish()[-1]
+            assert f"'tally' has version {release}" in drivers.command(*arguments, cwd=folder).finish()[-1]
         workers.append(drivers.start(WORKER, folder=str(folder), release=release))
         assert workers[-1].line() == "upgraded"
-        if release == 1:
-            tally = concoord.get("tally", ensemble="releases")
-            tally.acquire()
-            waiting = tally.acquire.remote()
-            until(lambda: concoord.inspect("tally", ensemble="releases").use.n_waiting)
-        else:
-            kill(leader(await_full_strength("releases")))
-        await_more_calls(tally, release)
+        await_more_calls(concoord.get("tally", ensemble="releases"), release)
+
+    deploy(1)
+    tally = concoord.get("tally", ensemble="releases")
+    tally.acquire()
+    waiting = tally.acquire.remote()
+    until(lambda: concoord.inspect("tally", ensemble="releases").use.n_waiting)
+    for release in (2, 3):
+        deploy(release, by_command=release == 3)
+        kill(leader(await_full_strength("releases")))
+    await_more_calls(tally, 3)
     tally.close()
     calls = [int(worker.finish()[-1]) for worker in workers]
     assert tally.report() == ([0, *calls], [(3, sum(calls))])
@@ -134,7 +138,7 @@ def test_old_handles_reach_the_new_methods() -> None:
     old: Any = concoord.ReplicatedClass[..., Any](Before, name="changing").remote()
     concoord.upgrade("changing", After)
     assert [old.read(), asyncio.run(old.read.aio()), ray.get(old.read.remote(), timeout=60)] == [1, 2, 3]
-    in_task = ray.remote(lambda handle: ray.get(handle.read.remote()))
+    in_task: Any = ray.remote(lambda handle: ray.get(handle.read.remote()))
     with pytest.raises(concoord.ProtocolViolation, match="get a new handle"):
         ray.get(in_task.remote(old), timeout=90)
     for _ in range(2):  # Before and after the handle has learned of the upgrade.
@@ -168,6 +172,8 @@ def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
     try:
         concoord.recover("moved", source=backup, replicas=2, acceptors=1)
         assert concoord.get("Counter", ensemble="moved").increment() == 42
+        with pytest.raises(concoord.Quarantined, match="is for Python"):
+            concoord.get("boss", ensemble="moved").has(0)
         assert concoord.upgrade("boss", app.Boss, ensemble="moved").has(0) is True
     finally:
         concoord.shutdown("moved")

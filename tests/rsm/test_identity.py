@@ -7,10 +7,13 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.decorator import ReplicatedClass
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
 from concoord_ray.rsm import classes, codec
 from concoord_ray.rsm.command import Acknowledge, Delete, Entry, Keep, Keeping, encode_message
+from concoord_ray.rsm.executor import Executor
 from concoord_ray.rsm.groups import FIRST_SEARCH
+from concoord_ray.rsm.quarantine import CannotExecute
 from tests.rsm.log import Client, Handle, Log, calling, creation, error, refused, result
 from tests.rsm.releases import Load, forget
 from tests.rsm.restored import AlwaysRestoredLog, RestoredLog
@@ -162,9 +165,34 @@ def test_stored_values_get_the_classes_of_an_object_that_joins_them(client: Clie
 def test_a_missing_library_is_named(client: Client, load: Load) -> None:
     call = calling(client.create(Queue), "put", load(FIRST, folder="/site-packages").Key(1))
     load("", folder="/site-packages")
-    raised = error(client.ask(call))
-    assert isinstance(raised, codec.MissingCode)
-    assert "a_users_module.Key" in str(raised)
+    with pytest.raises(CannotExecute, match=r"a_users_module\.Key"):
+        client.ask(call)
+
+
+def test_an_installed_class_is_replayed_with_the_code_that_it_was_created_with(load: Load) -> None:
+    source = "class Sum:\n n = 0\n def add(self): self.n += {}\n def get(self): return self.n"
+    log = RestoredLog()
+    client = log.open()
+    total = result(client.ask(as_sent(load(source.format(1), folder="/site-packages").Sum))).object_id
+    for _ in range(3):
+        client.call(total, "add")
+    load(source.format(100), folder="/site-packages")
+    restarted = Executor("here")
+    for slot, batch in enumerate(log.batches):
+        restarted.apply(slot, batch)
+    assert restarted.objects.instance("here", total).get() == 3
+
+
+@pytest.mark.parametrize("body", ["lock = DLock()", "every = []\n def __init__(self): self.every.append(self)"])
+def test_state_in_class_attributes_that_no_snapshot_could_keep_is_refused(
+    client: Client, load: Load, body: str
+) -> None:
+    cls = load(f"from concoord_ray.threadingobject import DLock\nclass Odd:\n {body}").Odd
+    assert "keep it in an attribute of self" in str(error(client.ask(as_sent(cls))))
+
+
+def as_sent(cls: type) -> Any:
+    return ReplicatedClass[..., Any](cls, name="one")._creation((), {})
 
 
 def test_packages_count_as_installed_in_any_folder_that_an_installer_has_filled(tmp_path: Path) -> None:
