@@ -35,7 +35,7 @@ import tempfile
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -60,6 +60,7 @@ from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.members import gather_status, resize
 from concoord_ray.cluster.records import Phase, Plan
+from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config
 from concoord_ray.decorator import replicated
 from concoord_ray.ensemble import shutdown
@@ -74,7 +75,7 @@ from concoord_ray.errors import (
 from concoord_ray.logs import DEFAULT_PORT as LOG_PORT
 from concoord_ray.logs import LogReceiver
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Role, position_of
 from concoord_ray.rsm.command import Lookup, ObjectInfo
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
@@ -201,11 +202,11 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect(found.ray_address)
         ending.catch()  # Ray has set its own handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
-        with _membership(plan, role, may_add=found is not None) as terminal:
+        with _membership(plan, role, may_add=found is not None) as terminal, _show_log(terminal, options) as send_log:
             if cls is not None:
                 _create_object(cls, options.objectname)
             tickets.offer(plan.name, options.objectname if found is None else found.object_name)
-            with _watch(terminal, tickets, options, ending):
+            with _watch(terminal, tickets, send_log, ending):
                 say(f"{role} {terminal.index} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
                 reason = ending.wait()
     if reason:
@@ -249,7 +250,7 @@ def _check_object(options: argparse.Namespace, found: Ticket) -> None:
 def _check_storage(options: argparse.Namespace, name: str, config: Config) -> None:
     """Raise ConfigurationError if the ensemble keeps its data elsewhere than ``-w`` wants."""
     storage = config.storage
-    if options.writetodisk and ensemble.config_of(storage=options.writetodisk).storage != storage:
+    if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
             f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'in memory'}, as its first "
             f"terminal has decided. Leave -w away."
@@ -262,11 +263,13 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
 def _start_ensemble(options: argparse.Namespace) -> Plan:
     """Start the ensemble that is named after the object, or find it: it outlives terminals that were killed."""
     name = options.objectname
-    ensemble.init(name, replicas=1, acceptors=1, registries=1, storage=options.writetodisk, log_to=options.logger)
+    if (running := records.find_plan(name)) is not None:
+        _check_storage(options, name, running.config)
+    defaults = {"replicas": 1, "acceptors": 1, "registries": 1, "log_to": options.logger}
+    ensemble.start_or_attach(name, {"storage": options.writetodisk}, defaults, _JOIN_TIMEOUT_S)
     plan = records.find_plan(name)
     if plan is None:
         raise ConcoordError(f"{name} was stopped while it was starting.")
-    _check_storage(options, name, plan.config)
     return plan
 
 
@@ -372,12 +375,31 @@ class _Tickets:
 
 
 @contextlib.contextmanager
-def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, ending: _Ending) -> Iterator[None]:
-    """Show the member's log, keep this terminal's address listed, and follow recoveries and resizes of the ensemble."""
-    name, formatter = terminal.plan.name, logging.Formatter(_LOG_FORMAT)
+def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Callable[[], None]]:
+    """Have the member send its log here and to ``-l``, before any call is served. Yield a function that asks again."""
+    formatter = logging.Formatter(_LOG_FORMAT)
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     receiver = LogReceiver(here, 0, lambda record: say(formatter.format(record)))
     receivers, level = [str(receiver.address), *filter(None, [options.logger])], "DEBUG" if options.debug else "INFO"
+
+    def send_log() -> None:
+        if terminal.index is not None:
+            index = records.find_layout(terminal.plan).newest[terminal.index]
+            actors.send_log(terminal.plan, (terminal.role, index), receivers, level)
+
+    with contextlib.closing(receiver):
+        try:
+            send_log()
+        except (ValueError, ray.exceptions.RayError) as error:
+            say(f"The log of {terminal.role} {terminal.index} is shown once it answers ({type(error).__name__}).")
+        yield send_log
+
+
+@contextlib.contextmanager
+def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], ending: _Ending) -> Iterator[None]:
+    """Keep this terminal's address listed, and follow restarts of the member, recoveries and resizes."""
+    name = terminal.plan.name
+    here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     is_over = threading.Event()
 
     def look() -> None:
@@ -388,7 +410,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, e
         elif terminal.index is not None:
             if terminal.index != shown:
                 say(f"{terminal.role} {shown} has left. This terminal goes on with {terminal.role} {terminal.index}.")
-            actors.send_log(terminal.plan, (terminal.role, terminal.index), receivers, level)
+            send_log()
             tickets.renew()
 
     def keep_looking() -> None:
@@ -415,7 +437,6 @@ def _watch(terminal: Terminal, tickets: _Tickets, options: argparse.Namespace, e
     finally:
         is_over.set()
         listing.close()
-        receiver.close()
 
 
 class _Ending:
@@ -507,7 +528,7 @@ class Terminal:
         """``role`` is ACCEPTOR or REPLICA."""
         self.plan = plan
         self.role = role
-        #: The index of its member, None before ``join`` and after ``leave``.
+        #: The position of its member, None before ``join`` and after ``leave``.
         self.index: int | None = None
         self._group: PlacementGroup | None = None
         self._lock = threading.Lock()
@@ -515,7 +536,7 @@ class Terminal:
     @property
     def count(self) -> int:
         """The number of members of its role."""
-        size = records.find_size(self.plan)
+        size = records.find_layout(self.plan).size
         return size.replicas if self.role is Role.REPLICA else size.acceptors
 
     def join(self, timeout_s: float, *, may_add: bool = True) -> bool:
@@ -598,7 +619,7 @@ class Terminal:
     def _is_in_view(self) -> bool:
         found = gather_status(self.plan)
         members = found.replicas if self.role is Role.REPLICA else found.acceptors
-        return any(member.index == self.index and member.alive and member.in_view for member in members)
+        return any(position_of(member.index) == self.index and member.alive and member.in_view for member in members)
 
     def _resize(self, count: int, until_s: float) -> None:
         replicas, acceptors = (count, None) if self.role is Role.REPLICA else (None, count)

@@ -26,15 +26,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.ray_private import records
 from concoord_ray.config import Config
-from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.roles.directory import Boot
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
 _TOKEN_BYTES = 8
+#: Events are kept by kind, so that a thousand expired sessions do not hide an election.
+_EVENTS_PER_KIND = 8
 
 
 def new_run_id() -> str:
@@ -68,6 +70,13 @@ class Plan(msgspec.Struct, frozen=True):
     #: The ensembles with data on the disks that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
 
+    @classmethod
+    def of(cls, boot: Boot) -> Plan:
+        """Return the plan that a member was started by."""
+        return cls(
+            boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id, None, boot.replaced
+        )
+
     def boot(self, role: Role, index: int) -> Boot:
         """Return what a member's process is started with."""
         return Boot(
@@ -88,8 +97,13 @@ class Plan(msgspec.Struct, frozen=True):
         return f"{self.name}:{self.ensemble}:{self.run_id}:{role}:{index}"
 
     @property
+    def reconciler_name(self) -> str:
+        """The name of the reconciler's actor in Ray."""
+        return self.actor_name(Role.CLIENT, "reconciler")
+
+    @property
     def group_name(self) -> str:
-        """The name of the run's first placement group in Ray."""
+        """The prefix of the names of the run's placement groups."""
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
 
     def has_actor(self, actor_name: str) -> bool:
@@ -97,7 +111,7 @@ class Plan(msgspec.Struct, frozen=True):
         return actor_name.startswith(f"{self.name}:{self.ensemble}:{self.run_id}:")
 
     def has_group(self, group_name: str) -> bool:
-        """Return whether the name of a placement group, the first or an index's own, belongs to this run."""
+        """Return whether the name of a placement group belongs to this run."""
         return f"{group_name}:".startswith(f"{self.group_name}:")
 
 
@@ -109,18 +123,26 @@ class Phase(str, enum.Enum):
     ENDING = "ending"
 
 
+class Event(msgspec.Struct, frozen=True, order=True):
+    """An event that a member has logged. ``time_s`` is the wall time on that member's node."""
+
+    time_s: float
+    kind: str
+    text: str
+
+
 class Run(msgspec.Struct, frozen=True):
     """The record of a run."""
 
     plan: Plan
     phase: Phase = Phase.STARTING
-    #: How many acceptors and replicas have actors, as after a resize; None if as many as the plan says.
-    size: Size | None = None
+    #: The members that have actors, and their nodes; None until they are first placed.
+    layout: Layout | None = None
     #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. A run that a recovery
     #: begins has no state before that, so only the process that has the state may decide it.
     view: View | None = None
-    #: The node that has the data of each index; empty unless the run was started from data.
-    nodes: dict[int, str] = {}
+    #: The latest events, newest first.
+    events: tuple[Event, ...] = ()
 
 
 class NameRecord(NamedTuple):
@@ -265,15 +287,52 @@ def propose_view(plan: Plan, view: View) -> View:
     return view if run is None or run.view is None else run.view
 
 
-def find_size(plan: Plan) -> Size:
-    """Return how many acceptors and replicas have actors."""
+def find_layout(plan: Plan) -> Layout:
+    """Return which members have actors, and on which nodes."""
     run = find_run(plan)
-    return Size(plan.config.acceptors, plan.config.replicas) if run is None or run.size is None else run.size
+    return Layout.first(plan.config) if run is None or run.layout is None else run.layout
 
 
-def put_size(plan: Plan, size: Size) -> None:
-    """Record how many acceptors and replicas have actors."""
-    _update(plan, lambda run: msgspec.structs.replace(run, size=size))
+def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
+    """Replace the layout if it is still ``old``; return whether it is ``new`` now."""
+
+    def change(run: Run) -> Run:
+        return msgspec.structs.replace(run, layout=new) if (run.layout or Layout.first(plan.config)) == old else run
+
+    run = _update(plan, change)
+    return run is not None and run.layout == new
+
+
+def drained_nodes() -> set[str]:
+    """Return the ids of the nodes that the members of all ensembles are to leave."""
+    return {key.removeprefix("drain:") for key in records().keys("drain:")}
+
+
+def mark_drained(node_id: str, *, is_drained: bool) -> None:
+    """Add a node to ``drained_nodes``, or remove it."""
+    if is_drained:
+        records().put(f"drain:{node_id}", b"1", overwrite=False)
+    else:
+        records().delete(f"drain:{node_id}")
+
+
+def add_events(plan: Plan, events: list[Event]) -> None:
+    """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
+
+    def added(run: Run) -> Run:
+        kept: list[Event] = []
+        for event in sorted({*events, *run.events}, reverse=True):
+            if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
+                kept.append(event)
+        return msgspec.structs.replace(run, events=tuple(kept))
+
+    _update(plan, added)
+
+
+def find_events(name: str) -> tuple[Event, ...]:
+    """Return the latest events of the run that holds a name, newest first."""
+    run = find_holder(name).run
+    return () if run is None else run.events
 
 
 def plan_names() -> list[str]:
