@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import ast
 import inspect
+import sys
+from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, shipped
 from concoord_ray.rsm.methods import method_flags
+from tests.members import members
+from tests.rsm.log import calling
 
 TREE = ast.parse(inspect.getsource(shipped))
 
@@ -36,3 +40,16 @@ def test_a_typed_handle_has_the_methods_of_its_class(name: str) -> None:
 def test_all_shipped_classes_are_exported() -> None:
     assert set(objects.__all__) <= set(concoord.__all__)
     assert all(hasattr(concoord, name) for name in concoord.__all__)
+
+
+class Modules:
+    def has(self, name: str) -> bool:
+        return name in sys.modules
+
+
+def test_executors_run_and_save_shipped_objects_without_ray() -> None:
+    counter: Any = concoord.Counter
+    with members() as here:
+        made = here.create(counter, 5).object_id
+        assert type(here.state(load=True).objects.instance(here.ensemble, made)) is counter
+        assert not here.client.call(calling(here.create(Modules).object_id, "has", "ray"))

@@ -59,6 +59,7 @@ VERSIONS: dict[str, int] = {}
 
 #: Present homes, by the module and name that pickles without tags have.
 MOVED = {(f"{PACKAGE}.rsm.snapshot", home[1]): home for tag, home in HOMES.items() if tag.startswith("memory/")}
+MOVED |= {home: (f"{PACKAGE}.objects.subclasses", home[1]) for tag, home in HOMES.items() if tag.startswith("shipped/")}
 
 
 def reduce_tagged(code: Any) -> Any:
