@@ -237,7 +237,7 @@ def goes_by_value(code: Any) -> bool:
     module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
     if isinstance(module, str):
         ship_by_value(module.partition(".")[0])
-        if module == "builtins" or is_compiled(module):
+        if module in ("builtins", f"{_OURS}.shipped") or is_compiled(module):  # Executors never import ``shipped``.
             return False
         if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
             return True  # It was received, and this process has imported a module of the same name.

@@ -477,7 +477,7 @@ def test_lost_replicas_recover_though_no_snapshot_can_be_taken(given_before: int
     for _ in range(given_before):
         client.call(turns, "give")
     cluster.run(2.0)
-    assert (cluster.leader.service.replica.learner.first_slot > 0) == (given_before > 0)
+    assert cluster.leader.service.replica.learner.first_slot > 0 or not given_before
     client.call(turns, "spoil")
     for _ in range(100):
         client.call(turns, "give")

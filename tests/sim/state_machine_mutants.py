@@ -14,6 +14,7 @@ from concoord_ray.rsm.executor import Calls, Executor
 from concoord_ray.rsm.objects import ObjectTable
 from concoord_ray.rsm.service import Service
 from concoord_ray.rsm.sessions import EndedSessions, Intervals
+from concoord_ray.rsm.verdicts import Verdicts
 from concoord_ray.rsm.wait_queue import PARKED, Condition, GuardQueue, SeveralQueues, Waiter, WaitQueue
 from concoord_ray.threadingobject import (
     DBarrier,
@@ -472,5 +473,37 @@ GRANTS = (
         replacing(Holdings, "give_back", _is_never_done),
         frozenset({"NoLostWakeups", "EveryJobIsDoneOnce"}),
         20,
+    ),
+)
+
+
+# Quarantines.
+
+
+def _completing(change: Any) -> Any:
+    """Let the leader change each verdict before it proposes it."""
+    original = Verdicts._complete
+
+    def complete(self: Any, fault: Any) -> Any:
+        verdict = original(self, fault)
+        return msgspec.structs.replace(verdict, **change(verdict))
+
+    return replacing(Verdicts, "_complete", complete)
+
+
+QUARANTINES = (
+    Mutant(
+        "a verdict names an innocent object too",
+        Kind.BUGS,
+        _completing(lambda verdict: {"objects": (*verdict.objects, 1)}),
+        frozenset({"OnlyTheBugIsQuarantined"}),
+        10,
+    ),
+    Mutant(
+        "a verdict skips answered calls, and neither keeps them nor says so",
+        Kind.FLAKY,
+        _completing(lambda _: {"answered_below": 0, "keeps_calls": False}),
+        frozenset({"OnlyTheBugIsQuarantined"}),
+        40,
     ),
 )
