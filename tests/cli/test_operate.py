@@ -220,6 +220,7 @@ def test_a_report_as_text_has_the_holders_and_the_class() -> None:
         "",
         "class    books.Ledger",
         "source   /srv/books.py:12",
+        "version  1 (01)",
         "methods  acquire (may wait), locked (only reads), release",
         "size     312 bytes",
         r"repr     <Ledger\n of 3>",
