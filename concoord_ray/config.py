@@ -112,16 +112,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return 2.5 * self.heartbeat_interval_s
 
     @property
-    def max_calls_per_gateway(self) -> int:
-        """The most unfinished calls, of each kind, in one gateway, which serves all processes of its node."""
-        return max(200_000, 2 * self.max_calls_per_process)
-
-    @property
-    def max_bytes_per_gateway(self) -> int:
-        """The limit for the arguments of one gateway's unfinished calls, of each kind."""
-        return max(1 << 30, 4 * self.max_bytes_per_process)
-
-    @property
     def max_kept_bytes(self) -> int:
         """The limit for the unconfirmed results of all processes together."""
         return max(1 << 30, 4 * self.max_unacknowledged_bytes)

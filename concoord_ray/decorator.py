@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment
-from concoord_ray.cluster.refs import Lifeline
+from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.determinism import Determinism, check
 from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, init
 from concoord_ray.errors import ConfigurationError
@@ -71,7 +71,7 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return the same class with other options, by Ray's convention.
 
         ``name``: the name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a
-        name it exists until no process can reach it any more, as Ray's actors do; see ``cluster.refs``.
+        name it exists until no process can reach it any more, as Ray's actors do; see ``cluster.lifelines``.
         ``get_if_exists``: use the object of that name if there is one. It stays as it is, with a warning if it is of
         another version of this class (EditedClassWarning), or was created with other arguments (ArgumentsIgnored). If
         it is of another class, ObjectExists is raised. ``ensemble``: the ensemble that has the object.

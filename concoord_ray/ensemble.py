@@ -15,6 +15,7 @@ the next ``recover`` continues from the file.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 import secrets
@@ -319,6 +320,17 @@ def kill_session(session: int, *, ensemble: str = DEFAULT_ENSEMBLE, limit: int =
     token keeps it from writing as if it still held a lock. Raises ConfigurationError if there is no such session.
     """
     return decode_session_uses(ask(ensemble, EndSession(_positive(session), _positive(limit)), readonly=False)[1])
+
+
+def lease(seconds: float, *, ensemble: str = DEFAULT_ENSEMBLE) -> contextlib.AbstractContextManager[None]:
+    """Return a context manager within which this process keeps what it holds, though it is silent for ``seconds``.
+
+    Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
+    is lost meanwhile, others wait that long. Of overlapping blocks the longest counts; none shortens ``session_ttl_s``.
+    """
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= 1e9:
+        raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
+    return attachment_to(ensemble).client.lease(seconds)
 
 
 def _positive(number: Any) -> int:

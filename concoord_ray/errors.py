@@ -54,7 +54,7 @@ class QuorumLost(ConcoordError):
 
 
 class Overloaded(ConcoordError):
-    """A limit of the ensemble, its gateway or this process is reached. The call was not executed: safe to retry later.
+    """A limit of the ensemble or this process is reached. The call was not executed: safe to retry later.
 
     Calls that can wait do so before this is raised. A blocking method of your own may have been executed up to the
     point where it had to wait: let it wait before it changes anything.

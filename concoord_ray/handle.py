@@ -16,18 +16,17 @@ from typing import Any, Generic, ParamSpec, TypeVar, cast
 
 import ray
 
-from concoord_ray import objects
+from concoord_ray.client import calls
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, checked_timeout
-from concoord_ray.client.calls import BlockingCall, PendingCall, SubmittedCall, current_owner
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner
 from concoord_ray.client.client import Client
-from concoord_ray.client.gateway import GatewayCall
 from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment
-from concoord_ray.cluster.ray_private import OwnRefs
-from concoord_ray.cluster.refs import WATCHER, Lifeline, value_for_ref
+from concoord_ray.cluster.lifelines import Lifeline
+from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.rsm.codec import Placeholder, Reference, encode_arguments
-from concoord_ray.rsm.command import Call, Entry, Help, MethodFlag, ObjectInfo, Reply, encode_message
+from concoord_ray.rsm.command import Call, Help, MethodFlag, ObjectInfo
 from concoord_ray.rsm.context import IN_TASK
 from concoord_ray.rsm.methods import OPERATORS, method_help, signature_of
 
@@ -38,10 +37,6 @@ R = TypeVar("R")
 #: A plain number: the & of an IntFlag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
 
-#: Calls that must be watched after ``.remote()`` has returned: they may wait, acquire or release something.
-_WATCHED = int(MethodFlag.PARKS | MethodFlag.TAKES | MethodFlag.GIVES_BACK)
-#: Larger results are put into an ObjectRef on a separate thread.
-_LARGE_BYTES = 1 << 20
 #: The attributes of a handle itself.
 _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"})
 
@@ -147,13 +142,10 @@ class Method(Generic[P, R]):
         if args or kwargs:
             args, kwargs = await resolved_async(args, kwargs)
         client = self._handle.concoord_attachment().client
-        if not client.has_room(self._flags):
-            await client.turn(self._flags)
-        try:
-            command = self._command(client, args, kwargs, owner=owner)
-        except BaseException:  # An argument could not be pickled.
-            client.pass_turn(self._flags)
-            raise
+        window = client.windows[self._flags & PARKS]
+        if window.is_full and not self._flags & GIVES_BACK:
+            await window.turn()
+        command = self._command(client, args, kwargs, owner=owner)
         result: R = await client.call_async(
             command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags
         )
@@ -173,69 +165,9 @@ class Method(Generic[P, R]):
             args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(values)}, args, kwargs)
         attachment = self._handle.concoord_attachment()
         used: list[Any] = [self._handle]
-        if not values and not self._flags & _WATCHED:
-            own_refs = attachment.own_refs_in_order()
-            if own_refs is not None:
-                command = self._command(attachment.client, args, kwargs, used)
-                return self._resolved_here(attachment, own_refs, command, used)
-        attachment.wait_for_direct_calls()
-        if not self._is_readonly:
-            WATCHER.make_room(attachment.client, may_park=bool(self._flags & MethodFlag.PARKS))
         command = self._command(attachment.client, args, kwargs, used)
-        task = "" if values else command.owner.partition(IN_TASK)[2]
-        entry = attachment.client.number(command, self._is_readonly, task, self._timeout_s)
-        lifelines = [each._lifeline for each in used if each._lifeline is not None]
-        ref = self._submit(attachment, entry, values, lifelines)
-        attachment.made_by_gateway()
-        return ref
-
-    def _resolved_here(
-        self, attachment: Attachment, own_refs: OwnRefs, command: Call, used: list[Any]
-    ) -> ray.ObjectRef[R]:
-        """Make the call over this process's own connection, and return an ObjectRef that this process resolves.
-
-        ``used`` are the handles of the objects that the call uses: they are kept until it has ended.
-        """
-        ref: ray.ObjectRef[R] = own_refs.new()
-        name = self._name  # Not ``self``, which has the handle, and so keeps the object.
-
-        def done(call: SubmittedCall) -> None:
-            used.clear()
-            ending = call.ending
-            if isinstance(ending, Reply) and len(ending.payload) > _LARGE_BYTES:  # Ray copies it several times.
-                threading.Thread(target=own_refs.resolve, args=(ref, value_for_ref(name, ending))).start()
-            elif ending is not None:
-                own_refs.resolve(ref, value_for_ref(name, ending))
-
-        call = attachment.client.submit_for(
-            done, command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags
-        )
-        attachment.made_directly(call)
-        return ref
-
-    def _submit(
-        self, attachment: Attachment, entry: Entry, values: list[ray.ObjectRef[Any]], lifelines: list[Lifeline]
-    ) -> ray.ObjectRef[R]:
-        """Give an entry to the gateway, with the ObjectRefs among its arguments, which Ray replaces by their values.
-
-        ``lifelines`` keep the objects that the call uses alive.
-        """
-        flags = self._flags
-        gateway_call = GatewayCall(
-            entry,
-            readonly=self._is_readonly,
-            order=None if values else next(attachment.orders),
-            awaits_loss=bool(flags & MethodFlag.AWAITS_LOSS),
-            may_park=bool(flags & MethodFlag.PARKS),
-            timeout_s=self._timeout_s,
-            gives_back=bool(flags & MethodFlag.GIVES_BACK),
-        )
-        ref: ray.ObjectRef[R] = attachment.gateway.call.remote(encode_message(gateway_call), *values)
-        if not self._is_readonly:
-            WATCHER.watch(ref, attachment.client, entry, MethodFlag(flags), self._timeout_s, values, lifelines)
-        elif lifelines:
-            WATCHER.hold(ref, attachment.client, lifelines)
-        return ref
+        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s)
+        return start_for_ref(attachment, call, values, used)
 
     def _command(
         self,
@@ -251,7 +183,7 @@ class Method(Generic[P, R]):
         """
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
-            client.used_by_task(owner.partition(IN_TASK)[2])
+            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
 
 
@@ -266,24 +198,13 @@ class _GivingBack(Method[P, R]):
         try:
             positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_attachment().client
-            call = BlockingCall(self._command(client, positional, keywords), False, self._flags)
-            result: R = client.give_back(call, self._timeout_s)
+            call = PendingCall(self._command(client, positional, keywords), False, self._flags, self._timeout_s)
+            client.run(call)
+            result: R = call.result()
             return result
         except BaseException:
             if call is None or call.ending is None:
                 self._make_surely(call, args, kwargs)
-            raise
-
-    def _submit(
-        self, attachment: Attachment, entry: Entry, values: list[ray.ObjectRef[Any]], lifelines: list[Lifeline]
-    ) -> ray.ObjectRef[R]:
-        try:
-            return super()._submit(attachment, entry, values, lifelines)
-        except Exception:
-            raise
-        except BaseException:  # An interrupt. Sending it again is safe: the entry has its number, and is executed once.
-            if not values:
-                attachment.client.finish(entry)
             raise
 
     def _make_surely(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -293,7 +214,7 @@ class _GivingBack(Method[P, R]):
             if call is None and not _refs(args, kwargs):
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
-                client.make_surely(call)
+                client.cancel(call)
 
 
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
@@ -395,6 +316,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""
+        from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load them.
+
         told = self._info.about.help.get(method)  # Empty for the package's own classes, which are available here.
         return told or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
 
@@ -432,6 +355,9 @@ def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
     elif name:  # Attaching asks Ray, which does not answer while it unpickles on an event loop.
         threading.Thread(target=_keep, args=(lifeline, name, ensemble), daemon=True).start()
     return Handle(name, ensemble, info, lifeline)
+
+
+calls.make_handle = received
 
 
 def _keep(lifeline: Lifeline, name: str, ensemble: str) -> None:

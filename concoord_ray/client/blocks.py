@@ -3,7 +3,7 @@
 A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
 ``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
 its own, which only the interpreter references, on its stack. It is looked up before ``__enter__`` is called, and is
-freed when the statement is over, even if it could not run. ``Client.watch`` notices that and releases the lock.
+freed when the statement is over, even if it could not run. ``Client.finalize`` notices that and releases the lock.
 
 So no frame may have the exit function in a variable: a traceback would keep it alive.
 """
@@ -14,18 +14,19 @@ import functools
 import inspect
 import logging
 import numbers
+import os
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Container, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
-from concoord_ray.client.calls import GIVES_BACK, PARKS, AwaitedCall, BlockingCall, Holding, PendingCall, current_owner
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
-from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.rsm.command import Call, Command
 
 logger = logging.getLogger(__name__)
@@ -42,16 +43,20 @@ class Taking(NamedTuple):
     timeout_s: float | None = None
 
 
-class _BlockState(Holding):
-    """The state of one ``with`` statement, or of one ``__enter__`` by hand."""
+class _BlockState:
+    """The two calls of one ``with`` statement, or of one ``__enter__`` by hand."""
 
-    __slots__ = ("client", "is_watched")
+    #: None until it is entered, and once it is left.
+    client: Client | None = None
+    is_watched = False
+    acquire: PendingCall
+    #: Prepared as soon as there is a grant. It is one record, so it is executed once, whoever starts it.
+    release: PendingCall | None = None
 
-    def __init__(self) -> None:
-        super().__init__()
-        #: None until it is entered, and once it is left.
-        self.client: Client | None = None
-        self.is_watched = False
+    def abandon(self, client: Client) -> None:
+        """Release the grant, or cancel the call for it, unless the block has done so. Runs on the client's loop."""
+        client.caller.cancel(self.release or self.acquire)
+        self.acquire.is_taken = True
 
 
 class _Last(threading.local):
@@ -94,37 +99,39 @@ class ContextManager:
 
     def __enter__(self) -> Any:
         """Acquire the object, and return the result."""
-        client, take, giving_back, timeout_s = self.concoord_taking()
-        block = self._entering(client, giving_back)
+        taking = self.concoord_taking()
+        block = self._entering(taking)
         try:
-            result = client.call(take, timeout_s=timeout_s, flags=PARKS, holding=block)
+            taking.client.run(block.acquire)
+            return self._entered(taking, block)
         except BaseException:
-            client.lose_holding(block)
+            taking.client.on_loop(block.abandon, taking.client)
             raise
-        self._entered(block)
-        return result
 
     def __aenter__(self) -> Coroutine[Any, Any, Any]:
         """The same for asyncio."""
-        client, take, giving_back, timeout_s = self.concoord_taking()
-        return self._enter(client, take, timeout_s, self._entering(client, giving_back))
+        taking = self.concoord_taking()
+        return self._enter(taking, self._entering(taking))
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
-        client, left, command = self._leaving(block)
-        call = BlockingCall(command, readonly=False, flags=GIVES_BACK)
-        client.end_block(left, call, client.boot.config.quorum_timeout_s)
-        self._left(client, call, *exception)
+        client, release = self._leaving(block)
+        try:
+            client.run(release)
+        except BaseException:
+            client.cancel(release)
+            raise
+        self._left(release, *exception)
 
     def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
-        """Release the object. The call is made at once, before the result is awaited."""
-        client, left, command = self._leaving(block)
-        call = AwaitedCall(command, readonly=False, flags=GIVES_BACK)
-        client.end_holding(left, call)
-        return self._await_end(client, call, *exception)
+        """Release the object. The call starts at once, before the result is awaited."""
+        client, release = self._leaving(block)
+        ended = release.awaitable()
+        client.begin(release)
+        return self._await_end(ended, release, *exception)
 
-    async def _await_end(self, client: Client, call: AwaitedCall, *exception: Any) -> None:
-        await client.wait_async(call, client.boot.config.quorum_timeout_s)
-        self._left(client, call, *exception)
+    async def _await_end(self, ended: Awaitable[None], release: PendingCall, *exception: Any) -> None:
+        await ended
+        self._left(release, *exception)
 
     if TYPE_CHECKING:
 
@@ -136,17 +143,22 @@ class ContextManager:
         __exit__ = _ExitFunction(_leave)
         __aexit__ = _ExitFunction(_leave_async)
 
-    async def _enter(self, client: Client, take: Command, timeout_s: float | None, block: _BlockState) -> Any:
+    async def _enter(self, taking: Taking, block: _BlockState) -> Any:
+        client, window = taking.client, taking.client.windows[PARKS]
         try:
-            await client.turn(PARKS)
-            result = await client.call_async(take, timeout_s=timeout_s, flags=PARKS, holding=block)
+            window.wait(block.acquire)
+            window.enter(block.acquire)
+            ended = block.acquire.awaitable()
+            client.begin(block.acquire)
+            await ended
+            return self._entered(taking, block)
         except BaseException:
-            client.lose_holding(block)
+            client.on_loop(block.abandon, client)
             raise
-        self._entered(block)
-        return result
+        finally:
+            window.leave(block.acquire)
 
-    def _entering(self, client: Client, giving_back: Callable[[Any], Command]) -> _BlockState:
+    def _entering(self, taking: Taking) -> _BlockState:
         """Return the block of the statement that calls ``__enter__``, which calls this.
 
         A ``with`` statement has just looked up the exit function, in the same frame; a call by hand has not.
@@ -156,17 +168,27 @@ class ContextManager:
         if leave is not None and _last.frame == id(sys._getframe(2)) and (not leave.args or leave.args[0] is self):
             block: _BlockState = leave.keywords["block"]
             block.is_watched = True
-            client.watch(leave, block)
         else:
             block = _BlockState()
-        block.client, block.giving_back = client, giving_back
+        block.client, block.acquire = taking.client, PendingCall(taking.take, False, PARKS, taking.timeout_s)
+        if block.is_watched:
+            taking.client.finalize(leave, partial(block.abandon, taking.client))
         return block
 
-    def _entered(self, block: _BlockState) -> None:
+    def _entered(self, taking: Taking, block: _BlockState) -> Any:
+        """Prepare the release, then take the grant and return it."""
+        ending = block.acquire.ending
+        assert ending is not None
+        result = unpack(ending)
+        release = PendingCall(taking.giving_back(result), False, GIVES_BACK)
+        release.session = ending.session  # A later session may hold the same again, for somebody else.
+        block.release = release
+        block.acquire.is_taken = True
         if not block.is_watched:
             self._blocks.setdefault(current_owner(), []).append(block)
+        return result
 
-    def _leaving(self, block: _BlockState) -> tuple[Client, Holding, Command]:
+    def _leaving(self, block: _BlockState) -> tuple[Client, PendingCall]:
         """Return how to release a block, or the last one that the caller has entered by hand.
 
         The latter if ``block`` was never entered, or was left: then its exit function is called by hand too.
@@ -181,15 +203,18 @@ class ContextManager:
             if not self._blocks[owner]:
                 del self._blocks[owner]
         client, block.client = block.client, None
-        if client is None:
+        if client is None or block.release is None:
             raise RuntimeError(f"{self!r} is left, but was not entered")
-        return client, block, block.command()
+        if client.pid != os.getpid():
+            raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
+        block.release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
+        return client, block.release
 
-    def _left(self, client: Client, call: PendingCall, *exception: Any) -> None:
+    def _left(self, call: PendingCall, *exception: Any) -> None:
         """Report how the release ended."""
         error = exception[1] if len(exception) > 1 else None
         try:
-            client.result(call)
+            call.result()
         except OutcomeUnknown as late:
             logger.warning("%r is given back later than its block was left: %s", self, late)
         except Exception as refusal:

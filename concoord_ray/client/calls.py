@@ -1,39 +1,158 @@
-"""Calls in the process of their caller: results, limits, waiting threads and coroutines, and the names of callers."""
+"""The record of a call, its result, the limit on calls in flight, and the names of callers."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import sys
+import math
+import pickle
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
-from enum import Enum
-from importlib import import_module
+from enum import Enum, auto
+from functools import partial
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from concoord_ray import errors
-from concoord_ray.client.session import Ending
+from concoord_ray.client.session import Ending, Failed
+from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
+from concoord_ray.roles.wire import Result
 from concoord_ray.rsm.codec import decode, decode_exception, error_text, said
 from concoord_ray.rsm.command import (
     PLAIN,
     REFUSED,
+    Call,
     Command,
     Entry,
     MethodFlag,
     ObjectInfo,
     Outcome,
+    Refusal,
     Reply,
     decode_plain,
     decode_refusal,
+    encode_message,
 )
 from concoord_ray.rsm.context import IN_TASK
 
+#: Plain numbers, for the path of every call: the & of an IntFlag is slow.
+PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
+#: Interval of checks whether a full window has room.
+_POLL_S = 0.002
+
+
+class State(Enum):
+    """The state of a call. ARCHITECTURE.md draws the transitions, and ``caller.Caller`` makes them."""
+
+    #: Only its caller has it.
+    NEW = auto()
+    #: It waits for a session, or for a retry after a refusal. It has had no effect.
+    QUEUED = auto()
+    #: It has its number, and is sent to each new leader until it is answered.
+    SENT = auto()
+    #: Its reply may carry a grant, which can be taken back until the caller has the result.
+    ANSWERED = auto()
+    #: Nobody will take its result, and a ``Cancel`` is in flight.
+    CANCELLING = auto()
+    #: It is acknowledged, or has nothing to acknowledge.
+    DONE = auto()
+
+
+#: For the path of every call, as ``rsm.command.PLAIN``.
+NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = State
+
+
+class PendingCall:
+    """The one record of a call. Threads, coroutines, futures and ObjectRefs differ only in their ``on_end``."""
+
+    state = NEW
+    #: The only session that may execute it; 0 for whichever the process has.
+    session = 0
+    #: Set once it is numbered.
+    entry: Entry | None = None
+    #: Whether a replica may have received the entry over the fast path.
+    may_be_sent = False
+    #: The reply, or why there is none. A release that is late has an ending while it is still ``SENT``.
+    ending: Ending | None = None
+    #: Wakes whoever waits. Called once, on the client's loop, so it must not block or take a lock.
+    on_end: Callable[[PendingCall], object] | None = None
+    #: Whether the caller has the result, and with it any grant.
+    is_taken = False
+    #: Whether the caller has an error, which leaves nothing to cancel.
+    has_raised = False
+    #: When its timeout expires, by ``time.monotonic``, and the timer for that.
+    deadline_s: float | None = None
+    timer: asyncio.TimerHandle | None = None
+    #: Until when it is retried if the ensemble is overloaded. Set at the first refusal.
+    retry_until_s: float | None = None
+
+    def __init__(
+        self, command: Command, readonly: bool = False, flags: int = 0, timeout_s: float | None = None
+    ) -> None:
+        """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up."""
+        self.command = command
+        self.readonly = readonly
+        self.flags = flags
+        if timeout_s is not None:
+            self.deadline_s = time.monotonic() + timeout_s
+
+    def end(self, ending: Ending) -> None:
+        """Record how the call ended, and wake its caller. Only the first ending counts."""
+        if self.ending is None:
+            self.ending = ending
+            if self.timer is not None:
+                self.timer.cancel()
+            on_end, self.on_end = self.on_end, None
+            if on_end is not None:
+                on_end(self)
+
+    def fail(self, error: ConcoordError) -> None:
+        """End the call without a reply."""
+        self.end(Failed(0, 0, error))
+
+    def wait(self, timeout_s: float = -1) -> bool:
+        """Block until the call has ended; one thread at a time. Returns False on timeout."""
+        pending = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
+        pending.acquire()
+        self.on_end = lambda _: pending.release()  # Before ``ending`` is read; ``end`` takes the other order.
+        return self.ending is not None or pending.acquire(timeout=timeout_s)
+
+    def awaitable(self) -> asyncio.Future[None]:
+        """Return a future of the running loop that is done when the call has ended. Call it before the call starts."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[None] = loop.create_future()
+        self.on_end = partial(waker_of(loop).wake, future)
+        return future
+
+    def result(self) -> Any:
+        """Return the result of a call that has ended, or raise its error. From now on a grant belongs to the caller."""
+        if self.ending is None:
+            raise RuntimeError("the call has not ended")
+        try:
+            result = unpack(self.ending)
+        except Exception:
+            self.has_raised = self.is_taken = True
+            raise
+        self.is_taken = True
+        return result
+
+
 # Results: a ``Reply`` or a failure becomes a value or an exception.
+
+#: Turns a replicated object in a result, given by its ensemble and description, into what the caller gets.
+MakeHandle = Callable[[str, ObjectInfo], Any]
+
+
+def _description(_: str, info: ObjectInfo) -> ObjectInfo:
+    return info
+
+
+#: Set by ``handle``. Without Ray there are no handles, and the caller gets the description.
+make_handle: MakeHandle = _description
 
 
 def unpack(ending: Ending) -> Any:
@@ -43,14 +162,14 @@ def unpack(ending: Ending) -> Any:
     if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
-        return value_of(ending.payload)
-    raise error_of(ending.outcome, ending.payload)
+        return value_of(ending.payload, make_handle)
+    raise error_of(ending.outcome, ending.payload, make_handle)
 
 
-def value_of(payload: bytes) -> Any:
+def value_of(payload: bytes, handles: MakeHandle) -> Any:
     """Decode a result with this process's own classes."""
     try:
-        return decode(payload, _handle_of)
+        return decode(payload, handles)
     except (Exception, SystemExit, GeneratorExit) as error:  # Raised by a user's class; it must not end the process.
         raise ConcoordError(
             f"The call was executed, and what it did stays done, but its result cannot be unpickled in this process: "
@@ -59,20 +178,15 @@ def value_of(payload: bytes) -> Any:
         ) from error
 
 
-def error_of(outcome: Outcome, payload: bytes) -> BaseException:
+def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
     """Return the exception that a reply carries."""
     if outcome == Outcome.RAISED:
-        return decode_exception(payload, _handle_of)
+        return decode_exception(payload, handles)
     refusal = decode_refusal(payload)
     kind = getattr(errors, refusal.error, None)
     if not (isinstance(kind, type) and issubclass(kind, errors.ConcoordError)):
         kind = errors.ConcoordError
     return kind(refusal.message)
-
-
-def text_of(outcome: Outcome, payload: bytes) -> str:
-    """Return the text of an error, which needs none of its classes."""
-    return error_text(payload) if outcome == Outcome.RAISED else decode_refusal(payload).message
 
 
 def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
@@ -84,363 +198,101 @@ def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
     )
 
 
-def for_reader(ending: Ending) -> Any:
-    """Return a result as the value of an ``ObjectRef``, to be decoded where that is read.
-
-    Raises errors in the same form; otherwise as ``unpack``.
-    """
+def portable(ending: Ending) -> Result:
+    """Return how a call ended, in a form that any process can decode."""
     if not isinstance(ending, Reply):
-        raise ending.error
-    if ending.outcome is PLAIN:
-        return decode_plain(ending.payload)
-    if ending.outcome == Outcome.VALUE:
-        return Encoded(ending.payload)
-    raise EncodedError(ending.outcome, ending.payload)
+        ending = Reply(0, 0, REFUSED, encode_message(Refusal(type(ending.error).__name__, str(ending.error))))
+    return Result(ending.outcome, ending.payload, b"" if ending.outcome is PLAIN else pickle.dumps(make_handle))
+
+
+def for_reader(result: Result) -> Any:
+    """Return the value for an ``ObjectRef``, or raise its error. Either is decoded only where the ref is read."""
+    if result.outcome is PLAIN:
+        return decode_plain(result.payload)
+    if result.outcome == Outcome.VALUE:
+        return Encoded(result)
+    raise EncodedError(result)
 
 
 class Encoded:
-    """A result that is decoded where its ``ObjectRef`` is read, since the gateway does not have its classes."""
+    """A result that is decoded when it is unpickled, since the gateway does not have its classes."""
 
-    __slots__ = ("_payload",)
+    def __init__(self, result: Result) -> None:
+        self._result = result
 
-    def __init__(self, payload: bytes) -> None:
-        self._payload = payload
-
-    def __reduce__(self) -> tuple[Callable[[bytes], Any], tuple[bytes]]:
-        return value_of, (self._payload,)
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _decoded, (self._result,)
 
 
-class EncodedError(Exception):
-    """An exception that becomes the method's own exception where its ``ObjectRef`` is read."""
+class EncodedError(Encoded, Exception):
+    """An exception that becomes the method's own exception when it is unpickled."""
 
-    def __init__(self, outcome: Outcome, payload: bytes) -> None:
-        super().__init__(text_of(outcome, payload))
-        self._outcome = outcome
-        self._payload = payload
-
-    def __reduce__(self) -> tuple[Callable[[int, bytes], BaseException], tuple[int, bytes]]:
-        return _rebuild_error, (int(self._outcome), self._payload)
+    def __str__(self) -> str:
+        payload = self._result.payload
+        return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
 
 
-def _rebuild_error(outcome: int, payload: bytes) -> BaseException:
-    return error_of(Outcome(outcome), payload)
+def _decoded(result: Result) -> Any:
+    handles = pickle.loads(result.make_handle)
+    if result.outcome == Outcome.VALUE:
+        return value_of(result.payload, handles)
+    return error_of(result.outcome, result.payload, handles)
 
 
-def _handle_of(ensemble: str, info: ObjectInfo) -> Any:
-    """Return the handle of a replicated object in a result. Without Ray there are none, only what is known of it."""
-    if sys.modules.get("ray") is None:
-        return info
-    return import_module("concoord_ray.handle").received(ensemble, info)
+class Window:
+    """Limits the calls in flight that no thread blocks for, and the bytes of their arguments.
 
+    A process has two, since a thousand calls that wait for a lock must not keep out the call that they wait for. Calls
+    that cannot park end by themselves, so further ones wait for room. Calls that may park are refused instead.
 
-class Admission:
-    """Limits the number of calls under way and the bytes of their arguments. Thread-safe.
-
-    Waiters enter in order of arrival. Each call that leaves or enters wakes the next one if there is room, so the end
-    of one large call lets in all small ones that fit, and no more are woken than may enter.
+    Thread-safe without a lock (see ``client``), so each thread may exceed the limit by one call.
     """
 
-    def __init__(self, calls: int, size_bytes: int) -> None:
-        # Reentrant: the garbage collector may destroy a waiting coroutine while the lock is held, and that leaves too.
-        self._lock = threading.RLock()
-        #: The number of calls under way.
-        self.calls = 0
+    def __init__(self, config: Config, *, is_for_parking: bool) -> None:
+        self._config = config
+        self._is_for_parking = is_for_parking
+        self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
-        self._max_calls = calls
-        self._max_bytes = size_bytes
-        self._turns: deque[tuple[Waker, asyncio.Future[None]]] = deque()
-        #: Number of waiters that have a turn and do not know yet.
-        self._coming = 0
+        self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
     @property
     def is_full(self) -> bool:
-        """Whether another call has to wait. One that is let in may exceed the bytes that are left."""
-        return self.calls >= self._max_calls or self._bytes >= self._max_bytes
+        """Whether another call has to wait. One that enters may exceed the bytes that are left."""
+        config = self._config
+        return len(self._sizes) >= config.max_calls_per_process or self._bytes >= config.max_bytes_per_process
 
-    def enter(self, size_bytes: int) -> None:
-        """Count one more call."""
-        with self._lock:
-            self.calls += 1
-            self._bytes += size_bytes
-            if self._turns:
-                self._wake_next()
+    def enter(self, call: PendingCall) -> None:
+        """Count a call."""
+        size_bytes = self._sizes[call] = len(call.command.args) if type(call.command) is Call else 0
+        self._bytes += size_bytes
 
-    def leave(self, size_bytes: int) -> None:
-        """Count a call that ended."""
-        with self._lock:
-            self.calls -= 1
-            self._bytes -= size_bytes
-            if self._turns:
-                self._wake_next()
+    def leave(self, call: PendingCall) -> None:
+        """Stop counting a call. Safe to repeat."""
+        size_bytes = self._sizes.pop(call, 0)
+        self._bytes -= size_bytes
+
+    def wait(self, call: PendingCall) -> None:
+        """Block until there is room. Raises Overloaded if that takes too long, and at once on an event loop."""
+        until_s = min(time.monotonic() + self._config.quorum_timeout_s, call.deadline_s or math.inf)
+        while self.is_full and not call.flags & GIVES_BACK:
+            if self._is_for_parking or asyncio._get_running_loop() is not None or time.monotonic() > until_s:
+                raise self._refusal()
+            time.sleep(_POLL_S)
 
     async def turn(self) -> None:
-        """Wait until another call may enter. A caller that then does not ``enter`` must call ``pass_turn``."""
-        has_waited = False
-        while (future := self._queue_up(has_waited=has_waited)) is not None:
-            has_waited = True
-            try:
-                await future
-            except BaseException:  # Cancelled, or destroyed.
-                self._give_up(future)
-                raise
+        """Wait until there is room. The coroutines of one loop proceed in order of arrival; only the first polls."""
+        async with self._queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+            while self.is_full:
+                if self._is_for_parking:
+                    raise self._refusal()
+                await asyncio.sleep(_POLL_S)
 
-    def pass_turn(self) -> None:
-        """Pass an unused turn to the next waiter."""
-        with self._lock:
-            self._wake_next()
-
-    def _wake_next(self) -> None:
-        if self._turns and self.calls + self._coming < self._max_calls and self._bytes < self._max_bytes:
-            self._coming += 1
-            waker, future = self._turns.popleft()
-            waker.wake(future)
-
-    def _queue_up(self, *, has_waited: bool) -> asyncio.Future[None] | None:
-        """Return None if a call may enter, else a future for its turn. One that has waited before goes to the front."""
-        with self._lock:
-            if has_waited:
-                self._coming -= 1
-            if not self.is_full:
-                return None
-            loop = asyncio.get_running_loop()
-            future: asyncio.Future[None] = loop.create_future()
-            enqueue = self._turns.appendleft if has_waited else self._turns.append
-            enqueue((waker_of(loop), future))
-            return future
-
-    def _give_up(self, future: asyncio.Future[None]) -> None:
-        """Leave the queue, or pass on a turn that was given already."""
-        with self._lock:
-            for turn in self._turns:
-                if turn[1] is future:
-                    self._turns.remove(turn)
-                    return
-            self._coming -= 1
-            self._wake_next()
-
-
-class Admissions:
-    """Admission control of one process or one gateway, for two kinds of call.
-
-    Calls that wait for each other must not share a limit: a thousand that wait for a lock
-    would keep out its release. Calls that cannot park in the ensemble end by themselves, so further ones queue here.
-    Calls that may park are refused when there are too many: a queued one might be what the others wait for.
-    """
-
-    def __init__(self, calls: int, size_bytes: int, whose: str) -> None:
-        self.plain = Admission(calls, size_bytes)
-        self.parking = Admission(calls, size_bytes)
-        self._whose = whose
-
-    def of(self, *, may_park: bool) -> Admission:
-        """Return the admission for a call."""
-        return self.parking if may_park else self.plain
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no call is under way."""
-        return self.plain.calls == 0 and self.parking.calls == 0
-
-    def check(self, *, may_park: bool) -> None:
-        """Raise Overloaded if a call cannot enter now."""
-        if self.of(may_park=may_park).is_full:
-            raise self.refusal(may_park=may_park)
-
-    def refusal(self, *, may_park: bool) -> Overloaded:
-        """Return the error for a call that cannot enter."""
-        kind = "calls that may wait" if may_park else "calls"
+    def _refusal(self) -> Overloaded:
+        kind = "calls that may wait" if self._is_for_parking else "calls"
         return Overloaded(
-            f"Too many {kind} of {self._whose} are under way, or too large ones. This one was not sent: await some of "
-            f"them first, or start the ensemble with larger bounds (max_calls_per_process, max_bytes_per_process, and "
-            f"with them a gateway's)."
+            f"Too many {kind} are in flight in this process, or too large ones. This one was not sent: await some of "
+            f"them first, or start the ensemble with a larger max_calls_per_process or max_bytes_per_process."
         )
-
-
-class Fate(Enum):
-    """Whether a caller has received how its call ended."""
-
-    OPEN = 0
-    #: The caller has the result.
-    TAKEN = 1
-    #: The caller has an error, or was cancelled and no longer wants the result.
-    LEFT = 2
-
-
-#: For the path of every call, as ``rsm.command.PLAIN``. The & of an IntFlag is slower still.
-OPEN, TAKEN = Fate.OPEN, Fate.TAKEN
-PARKS, _AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
-
-
-class PendingCall:
-    """A call, from the time it is made until its caller has the result.
-
-    ``end`` is called once, on the client's loop. What the call was granted does not yet belong to the caller then,
-    which may be cancelled before it sees the result.
-    """
-
-    __slots__ = ("command", "ending", "entry", "fate", "flags", "may_be_sent", "may_park", "readonly")
-
-    def __init__(self, command: Command, readonly: bool, flags: int = 0) -> None:
-        self.command = command
-        self.readonly = readonly
-        #: Those of ``MethodFlag``.
-        self.flags = flags
-        self.may_park = flags & PARKS != 0
-        #: Set once it is numbered.
-        self.entry: Entry | None = None
-        #: Whether a replica may have the entry already.
-        self.may_be_sent = False
-        self.ending: Ending | None = None
-        #: Changed by single writes, so that no interrupt leaves it half changed.
-        self.fate = OPEN
-
-    @property
-    def awaits_loss(self) -> bool:
-        """Whether it waits for the loss of a grant. If the lease cannot be kept, the client answers it."""
-        return self.flags & _AWAITS_LOSS != 0
-
-    @property
-    def gives_back(self) -> bool:
-        """Whether it releases something. Then it is executed even if its caller is cancelled."""
-        return self.flags & GIVES_BACK != 0
-
-    def end(self, ending: Ending) -> None:
-        """Record how the call ended. Subclasses wake the caller."""
-        self.ending = ending
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the caller has the result, or no longer wants it."""
-        return self.fate is not OPEN
-
-    def may_be_granted(self, ending: Ending) -> bool:
-        """Return whether this reply may carry a grant that has to be released if the caller does not take it."""
-        return self.may_park and isinstance(ending, Reply) and ending.outcome is not REFUSED and self.fate is OPEN
-
-    def result(self) -> Any:
-        """Return the result of a call that has ended, or raise its error. From now on a grant belongs to the caller."""
-        if self.ending is None:
-            raise RuntimeError("the call has not ended")
-        try:
-            result = unpack(self.ending)
-        except Exception:
-            self.fate = Fate.LEFT
-            raise
-        self.fate = TAKEN
-        return result
-
-
-class Holding:
-    """The holding of one ``with`` block. It is released once, however many ask for that."""
-
-    __slots__ = ("giving_back", "is_over", "release", "taking")
-
-    def __init__(self) -> None:
-        #: The last call that tried to acquire it.
-        self.taking: PendingCall | None = None
-        #: Makes the command that releases it, from the result of ``taking``.
-        self.giving_back: Callable[[Any], Command] | None = None
-        #: The release call, if the thread that leaves the block makes it.
-        self.release: PendingCall | None = None
-        self.is_over = False
-
-    def command(self) -> Command:
-        """Return the command that releases it."""
-        if self.taking is None or self.taking.ending is None or self.giving_back is None:
-            raise RuntimeError("nothing was taken")
-        return self.giving_back(unpack(self.taking.ending))
-
-
-class Cancellation(PendingCall):
-    """A command of the session itself. It calls ``then`` however it ends."""
-
-    __slots__ = ("_then",)
-
-    def __init__(self, command: Command, then: Callable[[Ending], None]) -> None:
-        super().__init__(command, readonly=False)
-        self._then = then
-
-    def end(self, ending: Ending) -> None:
-        """Call ``then``."""
-        self.ending = ending
-        self._then(ending)
-
-
-class BlockingCall(PendingCall):
-    """A call that a thread waits for."""
-
-    #: Held until the call ends, once a thread waits. A bare lock is the cheapest way to wait, and can be interrupted.
-    _pending: threading.Lock | None = None
-
-    def end(self, ending: Ending) -> None:
-        """Wake the thread."""
-        self.ending = ending
-        if self._pending is not None:
-            self._pending.release()
-
-    def wait(self, timeout_s: float | None) -> bool:
-        """Wait until the call has ended; one thread at a time. Returns False on timeout."""
-        pending = threading.Lock()
-        pending.acquire()
-        self._pending = pending  # Before ``ending`` is read; ``end`` takes the other order, so one sees the other.
-        return self.ending is not None or pending.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
-
-
-class AwaitedCall(PendingCall):
-    """A call that a coroutine waits for, on any event loop."""
-
-    __slots__ = ("_waker", "future")
-
-    def __init__(self, command: Command, readonly: bool, flags: int = 0) -> None:
-        PendingCall.__init__(self, command, readonly, flags)
-        loop = asyncio.get_running_loop()
-        #: Done when the call has ended.
-        self.future: asyncio.Future[None] = loop.create_future()
-        self._waker = waker_of(loop)
-
-    def end(self, ending: Ending) -> None:
-        """Wake the coroutine."""
-        self.ending = ending
-        self._waker.wake(self.future)
-
-    async def wait(self, timeout_s: float | None) -> bool:
-        """Wait until the call has ended. Returns False on timeout."""
-        if timeout_s is None:
-            await self.future
-        else:
-            await asyncio.wait((self.future,), timeout=timeout_s)
-        return self.future.done()
-
-
-class SubmittedCall(PendingCall):
-    """A call that nobody waits for: ``done`` gets it when it has ended, on the client's loop."""
-
-    __slots__ = ("_done", "timer")
-
-    def __init__(self, command: Command, readonly: bool, flags: int, done: Callable[[SubmittedCall], None]) -> None:
-        super().__init__(command, readonly, flags)
-        self._done = done
-        #: Ends the call when its own timeout is over, if it has one.
-        self.timer: asyncio.TimerHandle | None = None
-
-    def end(self, ending: Ending) -> None:
-        """Pass the call to ``done``."""
-        self.ending = ending
-        if self.timer is not None:
-            self.timer.cancel()
-        self._done(self)
-
-
-def settle(future: Future[Any], call: PendingCall) -> None:
-    """Set the result or exception of a future from a call that ended, unless the future is cancelled."""
-    if not future.set_running_or_notify_cancel():
-        return
-    try:
-        result = call.result()
-    except BaseException as error:  # Whatever the method raised goes to the waiter.
-        future.set_exception(error)
-    else:
-        future.set_result(result)
 
 
 class Waker:
@@ -451,7 +303,7 @@ class Waker:
         self._futures: deque[asyncio.Future[None]] = deque()
         self._is_awake = False
 
-    def wake(self, future: asyncio.Future[None]) -> None:
+    def wake(self, future: asyncio.Future[None], _: PendingCall) -> None:
         """Resolve a future in a later turn of its loop."""
         self._futures.append(future)
         if not self._is_awake and (loop := self.loop()) is not None:
@@ -496,6 +348,9 @@ _tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
 class RayTasks(Protocol):
     """The plain Ray tasks of this process."""
 
+    #: Whether this process has made a call as an actor.
+    is_actor: bool
+
     def of_caller(self) -> str:
         """Return the name of the task that the calling thread works for, empty for none."""
 
@@ -510,6 +365,11 @@ ray_tasks: RayTasks | None = None
 def is_task_running(name: str) -> bool:
     """Return whether a Ray task of this process runs; True without Ray."""
     return ray_tasks is None or ray_tasks.is_running(name)
+
+
+def is_resident() -> bool:
+    """Return whether this process needs its node even between calls: any but a worker that runs plain Ray tasks."""
+    return ray_tasks is None or ray_tasks.is_actor
 
 
 def _name_of(task: asyncio.Task[object], thread: str) -> str:

@@ -1,18 +1,12 @@
-"""The gateway: the actor on each node for ``.remote()`` calls that may wait, and for all of tasks and actors.
+"""The gateway, an actor on the caller's node: a mailbox for ``ObjectRef``s, and a watcher of local processes.
 
-An ``ObjectRef`` is bound to the actor that runs its task, and is lost with it. So that actor is not a replica but this
-one, on the caller's own node, which keeps no state that matters. When it dies, Ray restarts it and runs its unfinished
-calls again, with the same (session, seq); the log executes each once.
+No call passes through it. Ray resolves a ref, and lets it be cancelled, only if it belongs to a task. So ``.remote()``
+starts a task here that just waits (``GatewayRole.collect``), makes its call like any other, and posts the result
+(``GatewayClient``). The caller keeps the result until the ref has resolved. If the gateway dies, Ray runs the tasks
+again, and the callers post again.
 
-Ray's async actors may start calls in another order than they were submitted. So the calls of a session carry their
-position, and are forwarded in that order.
-
-Ray runs a call again after a restart of this actor, or if the answer was lost on its way to the caller. If the second
-run fails, the outcome is unknown, since the first may have sent the call. The gateway remembers the latest calls,
-and so recognises repeated ones. After a restart it remembers none: for the first ``session_ttl_s`` every call counts as
-repeated.
-
-The gateway also watches the client processes of its node, and ends the sessions of those that die (``Watches``).
+An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
+and a worker disconnects when it runs no task that uses the ensemble.
 """
 
 from __future__ import annotations
@@ -22,210 +16,111 @@ import logging
 import os
 import secrets
 import time
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-import msgspec
-
-from concoord_ray.client.calls import Admissions, for_reader
-from concoord_ray.client.leader_client import LeaderClient, unconfirmed
+from concoord_ray.client.calls import PendingCall, for_reader, portable
+from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.client.session import Ending, Failed
-from concoord_ray.errors import ConcoordError, FrameTooLarge
+from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import Boot, Discovery, HostInfo
-from concoord_ray.roles.node import exit_broken
-from concoord_ray.roles.wire import LeaseOver, Watch, WireMessage
-from concoord_ray.rsm.codec import encode
+from concoord_ray.roles.directory import Boot, Discovery, HostInfo, gateway_index
+from concoord_ray.roles.node import Node, exit_broken
+from concoord_ray.roles.wire import Claim, Post, Result, Serving, ShuttingDown, Watch, WireMessage
 from concoord_ray.rsm.command import (
     NO_SLOT_AFTER,
-    Call,
     Entry,
     ExpireSession,
-    Outcome,
-    Read,
-    Reply,
     Request,
-    decode_command,
     encode_message,
-    encode_plain,
 )
 
 logger = logging.getLogger(__name__)
 
-#: Longest delay of a call while an earlier call of the same session has not arrived.
-ORDER_WAIT_S = 0.5
-#: Maximum number of sessions whose order of calls is remembered.
-_ORDERED_SESSIONS = 10_000
-#: Maximum number of calls remembered as received.
-_REMEMBERED_CALLS = 50_000
 #: Maximum number of client processes watched, to notice their death at once.
 _WATCHED_PROCESSES = 10_000
 _POLL_INTERVAL_S = 0.02
+#: Longest interval of a client's claims, and the interval of the gateway's search for orphaned mailboxes.
+_CLAIM_INTERVAL_S = 1.0
+#: Time before a mailbox that no connected client claims is given up.
+_ORPHANED_AFTER_S = 15.0
+#: An upper bound for the size of a key in a message.
+_KEY_BYTES = 64
+#: Time that an idle client stays connected.
+_LINGER_S = 1.0
+#: Time without clients before a gateway retires, and the same before its first client.
+_RETIRE_AFTER_S = 2.0
+_FIRST_CLIENT_WITHIN_S = 10.0
 
-T = TypeVar("T")
+_ORPHANED = (
+    "The process that made this call did not deliver its result: it has ended, or was unreachable. The call may have "
+    "been executed; check the object before a retry."
+)
 
 
-class GatewayCall(msgspec.Struct, frozen=True, array_like=True):
-    """A call as its caller sends it to the gateway.
+@dataclass(slots=True)
+class _Mailbox:
+    """The place where one task and one result meet, whichever comes first."""
 
-    ``order`` is its position among the calls of its session through this gateway, None if it has none. ``timeout_s`` is
-    its own timeout: then it ends here, and the caller's process cancels it. A release call (``gives_back``) ends here
-    too, and the caller's process retries it.
-    """
-
-    entry: Entry
-    readonly: bool
-    order: int | None
-    awaits_loss: bool = False
-    may_park: bool = False
-    timeout_s: float | None = None
-    gives_back: bool = False
+    #: When it was created, or its client was last seen connected.
+    wanted_at_s: float
+    client: Member | None = None
+    result: Result | None = None
+    is_ready: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class GatewayRole(LeaderClient):
-    """The gateway of one node."""
-
-    decode_call = staticmethod(msgspec.msgpack.Decoder(GatewayCall).decode)
+    """The gateway of one node. Its only requests to the leader end the sessions of dead processes."""
 
     def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
         super().__init__(boot, place, discovery)
-        self._calls: dict[tuple[int, int], list[asyncio.Future[Ending]]] = {}
-        #: The calls among these that wait for the loss of a grant.
-        self._awaiting_loss: set[tuple[int, int]] = set()
+        self._node_id = place.node_id
+        self._mailboxes: dict[str, _Mailbox] = {}
+        self._collecting = 0
+        #: The connected clients, with the time of each one's last claim.
+        self._clients: dict[Member, float] = {}
         self._watches = Watches(_WATCHED_PROCESSES, self._client_died)
         #: Sessions of processes that have died, by the number of the entry that ends each.
         self._dying: dict[int, int] = {}
-        config = boot.config
-        self._sequencer: Sequencer[Request | Read | None] = Sequencer(self._submit, ORDER_WAIT_S, _ORDERED_SESSIONS)
-        self._admissions = Admissions(config.max_calls_per_gateway, config.max_bytes_per_gateway, "this node's gateway")
-        #: The limits apply from this time on. Before, Ray may run calls of the previous incarnation again: these were
-        #: within the limits then, and may have been executed.
-        self._refuses_from_s = time.monotonic() + config.session_ttl_s
-        self._is_restarted = place.is_restarted
-        #: The latest calls, ended or not.
-        self._came: OrderedDict[tuple[int, int], None] = OrderedDict()
-        #: Calls that may have been sent before Ray ran them here.
-        self._repeated: set[tuple[int, int]] = set()
-        #: Whether the ensemble is being shut down.
-        self._has_left = False
+        #: What a new client is told; nothing once the gateway retires.
+        self._greeting: Serving | ShuttingDown | None = Serving()
+        self._sweep_at_s = 0.0
+        self._retire_at_s = time.monotonic() + _FIRST_CLIENT_WITHIN_S
+        #: Set when nobody needs this gateway and it accepts no more clients. Its actor then ends.
+        self.has_retired = asyncio.Event()
 
-    async def call(self, gateway_call: GatewayCall, values: tuple[Any, ...]) -> Any:
-        """Forward one call and wait until it has ended.
-
-        ``values`` are the arguments that were ObjectRefs in the caller; they replace the entry's placeholders.
-        """
-        entry, order = gateway_call.entry, gateway_call.order
-        is_repeated = self._may_be_repeated(gateway_call)
-        if self._has_left:
-            raise self.gone_error(may_have_run=is_repeated)
-        if values:
-            entry = with_values(entry, values)
-        admission, size_bytes = self._admissions.of(may_park=gateway_call.may_park), len(entry.command)
-        may_refuse = not (is_repeated or gateway_call.gives_back)
-        if admission.is_full and may_refuse and time.monotonic() >= self._refuses_from_s:
-            if order is not None:
-                self._sequencer.submit(entry.session, order, None)  # Later calls need not wait for it.
-            raise self._admissions.refusal(may_park=gateway_call.may_park)
-        admission.enter(size_bytes)
+    async def collect(self, key: str) -> Any:
+        """Wait for the result that is posted under a key. Safe to repeat until the client has seen the ref resolve."""
+        mailbox = self._mailbox(key)
+        self._collecting += 1
         try:
-            ending = await self._ending(entry, gateway_call, is_repeated=is_repeated)
+            await mailbox.is_ready.wait()
         finally:
-            admission.leave(size_bytes)
-        if isinstance(ending, Failed) and gateway_call.gives_back and self._is_late(ending.error):
-            raise self.late()
-        return for_reader(ending)
-
-    def _is_late(self, error: ConcoordError) -> bool:
-        """Return whether a call that failed with this error may still be executed."""
-        return not self._has_left and not isinstance(error, FrameTooLarge)
-
-    async def _ending(self, entry: Entry, gateway_call: GatewayCall, *, is_repeated: bool) -> Ending:
-        """Forward an entry in its order, and wait until it has ended."""
-        future: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
-        key = (entry.session, entry.seq)
-        waiting = self._calls.setdefault(key, [])
-        waiting.append(future)
-        if gateway_call.awaits_loss:
-            self._awaiting_loss.add(key)
-        if is_repeated:
-            self._repeated.add(key)
-        if not gateway_call.readonly:
-            self._came[key] = None
-            if len(self._came) > _REMEMBERED_CALLS:
-                self._came.popitem(last=False)
-        message = Read(entry) if gateway_call.readonly else Request(entry)
-        if gateway_call.order is None:
-            self._submit(message)
-        else:
-            self._sequencer.submit(entry.session, gateway_call.order, message)
-        try:
-            if gateway_call.timeout_s is not None:
-                await self._timed(key, future, gateway_call)
-            return await future
-        except asyncio.CancelledError:
-            # ray.cancel, or the end of this actor. The caller's process knows which, and cancels the call in the log if
-            # the user did; here only the waiting ends.
-            waiting.remove(future)
-            if not waiting:
-                self._calls.pop(key, None)
-                self._awaiting_loss.discard(key)
-                self._repeated.discard(key)
-                self.requests.forget(*key)
-            raise
-
-    async def _timed(self, key: tuple[int, int], future: asyncio.Future[Ending], gateway_call: GatewayCall) -> None:
-        """Wait until the call has ended. After its timeout, end it."""
-        config = self.node.boot.config
-        await asyncio.wait((future,), timeout=gateway_call.timeout_s)
-        if future.done():
-            return
-        if gateway_call.readonly or gateway_call.gives_back or self.requests.take_back(*key):
-            error: ConcoordError = self.timed_out()
-        else:  # Cancelled by the caller's process, which should end it.
-            await asyncio.wait((future,), timeout=config.withdrawal_grace_s)
-            error = unconfirmed(config)
-        if not future.done():
-            self.requests.forget(*key)
-            self.ended(Failed(*key, error))
-
-    def ended(self, ending: Ending) -> None:
-        """See ``LeaderClient``."""
-        if ending.session == 0:
-            died = self._dying.pop(ending.seq, None)
-            if died is not None and isinstance(ending, Failed):  # No leader: retry.
-                self._client_died(died)
-            return
-        self._awaiting_loss.discard((ending.session, ending.seq))
-        self._repeated.discard((ending.session, ending.seq))
-        for future in self._calls.pop((ending.session, ending.seq), ()):
-            if not future.done():
-                future.set_result(ending)
+            self._collecting -= 1
+        if mailbox.result is None:
+            raise OutcomeUnknown(_ORPHANED)
+        return for_reader(mailbox.result)
 
     async def leave(self) -> None:
-        """Fail every waiting call, since the ensemble is being shut down, and later calls at once.
+        """Have the clients end their calls, since the ensemble is being shut down, and resolve all refs.
 
-        Without this the callers would get Ray's own error for a dead actor, which does not say whether the call was
-        executed. Returns when all calls have ended.
+        Without this the callers would get Ray's error for a dead actor, which does not say whether a call was executed.
         """
-        self._has_left = True
-        self._tell_loss(None)  # All grants are lost.
-        for key in list(self._calls):
-            may_have_run = key in self._repeated or self.requests.may_have_run(*key)
-            self.requests.forget(*key)
-            self.ended(Failed(*key, self.gone_error(may_have_run=may_have_run)))
-        admissions = self._admissions
-        await self._once(lambda: admissions.is_empty)
+        self._greeting = ShuttingDown()
+        for client in self._clients:
+            self.node.send(client, self._greeting)
+        await self.alone()
+        for key in list(self._mailboxes):
+            self._discard(key)
 
     async def alone(self) -> None:
-        """Wait until no client is connected: then all know of the shutdown, and none makes another call here."""
-        await self._once(lambda: not any(member.role is Role.CLIENT for member in self.node.links.members()))
-
-    async def _once(self, condition: Callable[[], bool]) -> None:
-        """Poll for a condition that comes true at most once in a gateway's life. Callers have a timeout."""
-        while not condition():  # noqa: ASYNC110
+        """Wait, for a limited time, until no client is connected and no task waits."""
+        until_s = time.monotonic() + CLOSE_TIMEOUT_S
+        while (self._clients or self._collecting) and time.monotonic() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def stop(self) -> None:
@@ -233,128 +128,183 @@ class GatewayRole(LeaderClient):
         self._watches.close()
         await super().stop()
 
+    def connected(self, member: Member) -> None:
+        """See ``NodeOwner``."""
+        super().connected(member)
+        if member.role is Role.CLIENT and self._greeting is not None:
+            self._clients[member] = time.monotonic()
+            self.node.send(member, self._greeting)
+
+    def disconnected(self, member: Member) -> None:
+        """See ``NodeOwner``."""
+        super().disconnected(member)
+        self._clients.pop(member, None)
+
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """See ``NodeOwner``."""
-        if source.role is not Role.CLIENT:
+        if source not in self._clients:
             super().receive(source, messages)
             return
         for message in messages:
-            if isinstance(message, Watch):
+            if type(message) is Post:
+                mailbox = self._mailbox(message.key)
+                mailbox.client, mailbox.result = source, message.result
+                mailbox.is_ready.set()
+            elif type(message) is Claim:
+                self._clients[source] = time.monotonic()
+                for key in message.pending:
+                    self._mailbox(key).client = source
+                for key in message.resolved:
+                    self._discard(key)
+            elif type(message) is Watch:
                 self._watches.watch(message)
-            elif isinstance(message, LeaseOver):
-                self._tell_loss(message.session)
-        self.perform()
 
     def tick(self, now_s: float) -> None:
         """See ``NodeOwner``."""
-        if self._awaiting_loss and self.requests.leaderless_s(now_s) > self.node.boot.config.session_ttl_s:
-            self._tell_loss(None)  # Leases may have expired without any news.
+        if now_s >= self._sweep_at_s:
+            self._sweep_at_s = now_s + _CLAIM_INTERVAL_S
+            self._discard_orphans(now_s)
+        if self._clients:
+            self._retire_at_s = now_s + _RETIRE_AFTER_S
+        elif self._collecting or self._dying or self._is_beside_members():
+            self._retire_at_s = max(self._retire_at_s, now_s + _RETIRE_AFTER_S)
+        elif now_s >= self._retire_at_s:
+            self._greeting = None
+            self.has_retired.set()
         super().tick(now_s)
 
-    def _tell_loss(self, session: int | None) -> None:
-        """Answer the calls of a session, or of all, that wait for the loss of a grant."""
-        for key in [key for key in self._awaiting_loss if session in (None, key[0])]:
-            self.requests.forget(*key)
-            self.ended(Reply(*key, Outcome.PLAIN, encode_plain(True)))
+    def ended(self, ending: Ending) -> None:
+        """See ``LeaderClient``."""
+        session = self._dying.pop(ending.seq)
+        if isinstance(ending, Failed):  # No leader: retry.
+            self._client_died(session)
+
+    def broken(self, error: BaseException) -> None:
+        """See ``NodeOwner``. Ray restarts the actor and runs the unfinished tasks again."""
+        exit_broken(self.node.me, error)
+
+    def _mailbox(self, key: str) -> _Mailbox:
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))
+
+    def _discard(self, key: str) -> None:
+        mailbox = self._mailboxes.pop(key, None)
+        if mailbox is not None:
+            mailbox.is_ready.set()
+
+    def _discard_orphans(self, now_s: float) -> None:
+        """Give up the mailboxes of clients that are gone. An unclaimed one may be that of any client that is silent."""
+        all_heard_at_s = min(self._clients.values(), default=now_s)
+        for key, mailbox in list(self._mailboxes.items()):
+            if mailbox.client in self._clients:
+                mailbox.wanted_at_s = now_s
+            elif (all_heard_at_s if mailbox.client is None else now_s) - mailbox.wanted_at_s > _ORPHANED_AFTER_S:
+                self._discard(key)
+
+    def _is_beside_members(self) -> bool:
+        """Return whether it runs on the node that it is for, and members keep that node busy anyway."""
+        nodes = (each.node_id for each in self.node.directory.members if each.member.role is not Role.GATEWAY)
+        return self._node_id in nodes and self.node.me.index == gateway_index(self._node_id)
 
     def _client_died(self, session: int) -> None:
         nonce = secrets.randbits(62) + 1
         self._dying[nonce] = session
-        self._submit(Request(Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))))
-
-    def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``. Ray restarts the actor and runs the unfinished calls again."""
-        exit_broken(self.node.me, error)
-
-    def _submit(self, message: Request | Read | None) -> None:
-        if message is not None:  # Else it was refused.
-            self.node.fail_stop.step(self._forward, message)
-
-    def _forward(self, message: Request | Read) -> None:
-        was_sent = (message.entry.session, message.entry.seq) in self._repeated
-        self.requests.submit(message, time.monotonic(), was_sent=was_sent)
-        self.perform()
-
-    def _may_be_repeated(self, gateway_call: GatewayCall) -> bool:
-        if gateway_call.readonly:
-            return False
-        key = (gateway_call.entry.session, gateway_call.entry.seq)
-        may_be_of_last_run = self._is_restarted and time.monotonic() < self._refuses_from_s
-        return may_be_of_last_run or key in self._came or key in self._calls
+        expiry = Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))
+        self.requests.submit(Request(expiry), time.monotonic())
+        self.node.fail_stop.step(self.perform)
 
 
-def with_values(entry: Entry, values: tuple[Any, ...]) -> Entry:
-    """Return the entry with the values of the ObjectRefs among its arguments."""
-    command = decode_command(entry.command)
-    if not isinstance(command, Call):
-        raise TypeError(f"{type(command).__name__} takes no ObjectRefs")
-    filled = msgspec.structs.replace(command, values=tuple(encode(value) for value in values))
-    return msgspec.structs.replace(entry, command=encode_message(filled))
+class GatewayClient:
+    """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
 
+    def __init__(self, node: Node, index: int | None) -> None:
+        """``index`` is the gateway's; None for one found on this machine, if any."""
+        self._node = node
+        self._index = index
+        #: The gateway, while it has promised not to retire.
+        self.member: Member | None = None
+        #: The calls whose refs have not resolved, by key.
+        self.calls: dict[str, PendingCall] = {}
+        #: Keys that the gateway has yet to hear of: with a result, and without one.
+        self._to_post: deque[str] = deque()
+        self._to_claim: list[str] = []
+        #: The keys of refs that have resolved, to their results or to errors of Ray. Any thread appends.
+        self.resolved: deque[str] = deque()
+        self._claim_at_s = 0.0
+        self._session = 0
+        #: When this process disconnects unless it uses the gateway again; None if it has.
+        self._idle_at_s: float | None = time.monotonic() + _LINGER_S
 
-@dataclass(slots=True)
-class _Line(Generic[T]):
-    next_order: int = 0
-    held: dict[int, T] = field(default_factory=dict)
-    timer: asyncio.TimerHandle | None = None
+    def use(self) -> None:
+        """Connect, or stay connected for a while longer."""
+        was_idle, self._idle_at_s = self._idle_at_s is None, time.monotonic() + _LINGER_S
+        if was_idle:
+            self.dial()
 
+    def dial(self) -> None:
+        """Connect to the gateway that the directory lists, unless this process is idle."""
+        gateways = [each for each in self._node.directory.members if each.member.role is Role.GATEWAY]
+        if self._index is None:
+            self._index = next((each.member.index for each in gateways if is_here(each.address.host)), None)
+        own = [each.member for each in gateways if each.member.index == self._index]
+        self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
 
-class Sequencer(Generic[T]):
-    """Calls ``forward`` with the items of each session, in the order in which they were submitted.
+    def served_by(self, gateway: Member) -> None:
+        """Tell a gateway everything, since it may be a new one."""
+        self.member = gateway
+        self._to_claim = list(self.calls)
+        self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
+        self.watch(self._session)
+        self._send_posts()
 
-    Calls wait for missing ones (cancelled, or lost with their caller) for at most ``wait_s``, however many there are.
-    Only so many sessions are remembered, and the least recently used is forgotten first. An earlier call that Ray runs
-    again is forwarded at once. A restarted gateway knows no session, and gets the unfinished calls with gaps between
-    them: that costs each session one such wait.
-    """
+    def watch(self, session: int) -> None:
+        """Have the gateway end this session if the process dies. One on another machine cannot."""
+        self._session = session
+        address = self._node.links.targets(Role.GATEWAY).get(self.member) if self.member and session else None
+        started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
+        if self.member is not None and started is not None:
+            self._node.send(self.member, Watch(session, os.getpid(), started))
 
-    def __init__(self, forward: Callable[[T], None], wait_s: float, sessions: int) -> None:
-        self._forward = forward
-        self._wait_s = wait_s
-        self._limit = sessions
-        self._lines: OrderedDict[int, _Line[T]] = OrderedDict()
+    def add(self, key: str, call: PendingCall) -> None:
+        """Post the result of a call, when it has one, to the task with this key."""
+        self.calls[key] = call
+        self._to_claim.append(key)
+        call.on_end = lambda _: self._post(key)
 
-    def submit(self, session: int, order: int, item: T) -> None:
-        """Forward ``item`` once every earlier one of the session was forwarded, or has been missing for too long."""
-        line = self._lines.get(session)
-        if line is None:
-            line = self._lines[session] = _Line()
-            if len(self._lines) > self._limit:
-                self._forget_oldest()
-        else:
-            self._lines.move_to_end(session)
-        if order < line.next_order:
-            self._forward(item)
-            return
-        line.held[order] = item
-        self._advance(line)
+    def tick(self, now_s: float, *, is_busy: bool) -> None:
+        """Send claims, and disconnect if this process has been idle for a while."""
+        if is_busy or self.calls:
+            self.use()
+        elif self._idle_at_s is not None and now_s >= self._idle_at_s:
+            self._idle_at_s = self.member = None
+            self.dial()
+        resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
+        for key in resolved:
+            if self.calls.pop(key, None) is None:  # Its ``add`` is still on its way to the loop.
+                self.resolved.append(key)
+        pending, self._to_claim = [key for key in self._to_claim if key in self.calls], []
+        if self.member is not None and (pending or resolved or now_s >= self._claim_at_s):
+            self._claim_at_s = now_s + _CLAIM_INTERVAL_S
+            step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
+            for at in range(0, max(len(pending), len(resolved), 1), step):
+                self._node.send(self.member, Claim(pending[at : at + step], resolved[at : at + step]))
 
-    def _advance(self, line: _Line[T]) -> None:
-        before = line.next_order
-        while line.held and line.next_order in line.held:
-            item = line.held.pop(line.next_order)
-            line.next_order += 1
-            self._forward(item)
-        if line.timer is not None and line.next_order != before:
-            line.timer.cancel()
-            line.timer = None
-        if line.held and line.timer is None:
-            line.timer = asyncio.get_running_loop().call_later(self._wait_s, self._skip, line)
+    def _post(self, key: str) -> None:
+        self._to_post.append(key)
+        self._send_posts()
 
-    def _skip(self, line: _Line[T]) -> None:
-        """Forward all held items in order, since the missing ones have taken too long."""
-        line.timer = None
-        held, line.held = line.held, {}
-        line.next_order = max(held) + 1
-        for order in sorted(held):
-            self._forward(held[order])
-
-    def _forget_oldest(self) -> None:
-        _, line = self._lines.popitem(last=False)
-        if line.timer is not None:
-            line.timer.cancel()
-        for order in sorted(line.held):
-            self._forward(line.held[order])
+    def _send_posts(self) -> None:
+        """Post results while the connection has room: many large ones do not fit at once."""
+        while self._to_post and self.member is not None:
+            if not self._node.links.has_room(self.member):
+                self._node.links.when_room(self.member, self._send_posts)
+                return
+            key = self._to_post.popleft()
+            call = self.calls.get(key)
+            if call is not None and call.ending is not None:
+                try:
+                    self._node.send(self.member, Post(key, portable(call.ending)))
+                except FrameTooLarge as error:  # The error of an argument, which no limit has applied to yet.
+                    self._node.send(self.member, Post(key, portable(Failed(0, 0, error))))
 
 
 def start_time(pid: int) -> int | None:

@@ -6,8 +6,6 @@ import time
 from collections import deque
 
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
-from concoord_ray.config import Config
-from concoord_ray.errors import CallTimeout, ConcoordError, NoSuchObject, OutcomeUnknown
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.node import Node
@@ -38,35 +36,6 @@ class LeaderClient:
     def ended(self, ending: Ending) -> None:
         """Handle a call that ended."""
         raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
-
-    def gone_error(self, *, may_have_run: bool) -> ConcoordError:
-        """Return the error for a call that had not ended when the ensemble was shut down or recovered."""
-        name = self.node.boot.name
-        again = "Get the object again with concoord.get(...)"
-        if may_have_run:
-            return OutcomeUnknown(
-                f"The ensemble {name!r} was shut down or recovered while this call waited in it. If another has its "
-                f"name now, that one may or may not have the call's effect. {again}, and look at it before a retry."
-            )
-        return NoSuchObject(
-            f"The ensemble {name!r} was shut down or recovered before this call was made in it. {again}."
-        )
-
-    def timed_out(self) -> CallTimeout:
-        """Return the error for a call whose own timeout is over and that has no effect: never taken, or a read."""
-        why = f" {self.requests.absence()}" if self.requests.leader is None else ""
-        return CallTimeout(
-            f"The call's own timeout was over before it was answered. It has no effect: a retry is safe.{why}"
-        )
-
-    def late(self) -> OutcomeUnknown:
-        """Return the error for a release call that was not confirmed in time. The call itself is still retried."""
-        why = f" No leader was found: {self.requests.absence().reason}." if self.requests.leader is None else ""
-        return OutcomeUnknown(
-            f"The ensemble has not confirmed this call yet. Do not repeat it: it gives something back, and a second "
-            f"one might free what somebody else holds by then. This process goes on to send it until it is executed, "
-            f"or until the process ends, which gives back all that it holds.{why} concoord.status() says who leads."
-        )
 
     def why_unreachable(self) -> Absence:
         """Return why no replica is connected."""
@@ -166,21 +135,3 @@ class LeaderClient:
     def report(self, report: MemberReport) -> MemberReport:
         """See ``NodeOwner``."""
         return report
-
-
-def unconfirmed(config: Config) -> OutcomeUnknown:
-    """Return the error for a call whose own timeout is over and whose cancellation was not confirmed in time."""
-    return OutcomeUnknown(
-        f"The call's own timeout was over, and within {config.withdrawal_grace_s} s more (withdrawal_grace_s) nobody "
-        f"confirmed that it is withdrawn: it may have been applied, or may yet be. Its withdrawal goes on, and what it "
-        f"is granted is given back. concoord.status() says who leads and what is executed; look at the object itself "
-        f"before a retry."
-    )
-
-
-def cut_off(name: str) -> OutcomeUnknown:
-    """Return the error for a call that a leader may have executed, when this process closes its connection."""
-    return OutcomeUnknown(
-        f"The connection to ensemble {name!r} was closed in this process while this call waited: it may have been "
-        f"applied, or may yet be. Get the handle again, by concoord.get(...), and look at the object before a retry."
-    )

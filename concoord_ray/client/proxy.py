@@ -24,7 +24,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
-from concoord_ray.client.calls import BlockingCall, current_owner, is_task_running
+from concoord_ray.client.calls import current_owner
 from concoord_ray.client.client import Client
 from concoord_ray.client.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -96,7 +96,6 @@ class ProxySession:
             self._ticket.boot,
             None,
             f"pid {os.getpid()} on {socket.gethostname()}",
-            is_task_running=is_task_running,
             is_current=self._is_current,
         )
         client.learn(directory)
@@ -190,7 +189,7 @@ class _ProxiedObject(NamedTuple):
     ) -> Call:
         """Return a call of a method, in the name of this owner."""
         if IN_TASK in owner:
-            client.used_by_task(owner.partition(IN_TASK)[2])
+            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
 
 
@@ -327,17 +326,7 @@ def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
 def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flags = target.flags.get(method, MethodFlag.PLAIN)
     command = target.command(client, method, args, kwargs)
-    if not flags:
-        return client.call(command)
-    if not flags & MethodFlag.GIVES_BACK:
-        return client.call(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags)
-    call = BlockingCall(command, readonly=False, flags=flags)
-    try:
-        return client.give_back(call, None)
-    except BaseException:
-        if call.ending is None:  # Ctrl-C: it is executed all the same.
-            client.make_surely(call)
-        raise
+    return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags))
 
 
 def _find_object(client: Client, name: str) -> ObjectInfo:

@@ -4,8 +4,7 @@ No I/O: ``caller`` (a process's own connection) and ``gateway`` step it and send
 retried here and nowhere else.
 
 Acknowledgements are attached to requests of the process's own ``RequestSender``, which retries them; those of a request
-that was given up go with another, so none is lost. Entries that go through a gateway carry none, since they may never
-arrive.
+that was given up go with another, so none is lost.
 
 When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
 at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
@@ -299,7 +298,7 @@ class RequestSender:
         return self._leadership.absence()
 
     def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
-        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, by another process.
+        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
 
         A request that is pending already starts again, and still counts as sent.
         """
@@ -329,14 +328,6 @@ class RequestSender:
         """Return whether a leader may have executed this request."""
         pending = self._pending.get((session, seq))
         return pending is not None and pending.may_have_run
-
-    def take_back(self, session: int, seq: int) -> bool:
-        """Forget a request that no leader was sent or took, and so has no effect. Returns False if it may have one."""
-        pending = self._pending.get((session, seq))
-        if pending is None or pending.sent:
-            return False
-        self.forget(session, seq)
-        return True
 
     def forget(self, session: int, seq: int) -> None:
         """Drop a request whose reply nobody waits for any more."""
@@ -515,7 +506,7 @@ class ClientSession:
         self._keep_alive_at_s = now_s
         self._keep_alive_interval_s = config.session_ttl_s / 10
         #: The rest of the TTL is for the leader's judgement and its way through the log.
-        self._lease_s = config.session_ttl_s - config.heartbeat_interval_s
+        self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
         #: The lease was renewed at this moment or later.
         self._kept_at_s = now_s
 
@@ -525,7 +516,7 @@ class ClientSession:
         What a killed process held is free again within the TTL. So a living one that is silent, perhaps because it
         blocks its own interpreter, keeps its session for the lease less one keepalive interval.
         """
-        opening = OpenSession(int(self._lease_s * 1e9), self._description)
+        opening = OpenSession(int(self.lease_s * 1e9), self._description)
         self._kept_at_s = now_s
         self._requests.submit(Request(Entry(0, self._nonce, (), encode_message(opening))), now_s)
 
@@ -537,8 +528,8 @@ class ClientSession:
         """Return whether this is the reply to ``open``."""
         return ending.session == 0 and ending.seq == self._nonce
 
-    def entry(self, command: Command, *, readonly: bool = False, travels: bool = False) -> Entry:
-        """Number a command. Submit the entry to the session's request sender, unless it ``travels`` through a gateway.
+    def entry(self, command: Command, *, readonly: bool = False) -> Entry:
+        """Number a command. Submit the entry to the session's request sender.
 
         Its reply must be acknowledged. Reads have numbers of their own, downwards: they never enter the log, and would
         leave gaps in the ranges that it acknowledges.
@@ -548,7 +539,7 @@ class ClientSession:
         encoded = encode_message(command)  # First, since a failure must take neither a number nor acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
-        return Entry(self.id, next(self._seqs), () if travels else self._take_acknowledgements(), encoded)
+        return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded)
 
     def _take_acknowledgements(self) -> Acks:
         self._acknowledge_at_s = None  # First, or one that another thread adds meanwhile might have no time.
@@ -585,7 +576,7 @@ class ClientSession:
 
     def may_be_lost(self, now_s: float) -> bool:
         """Return whether the lease may have expired, counted from when it was last known to be renewed."""
-        return self.id is not None and now_s - self._kept_at_s > self._lease_s
+        return self.id is not None and now_s - self._kept_at_s > self.lease_s
 
     def tick(self, now_s: float) -> None:
         """Send keepalives, and acknowledge replies if no call has carried that in time."""

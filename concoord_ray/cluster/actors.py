@@ -15,7 +15,6 @@ import contextlib
 import gc
 import logging
 import os
-import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
@@ -35,7 +34,7 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
+from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.node import exit_broken
 
 if TYPE_CHECKING:
@@ -260,14 +259,8 @@ class RoleActor:
             f"{decoded.role} {decoded.index} of {decoded.name}", level=config.log_level, log_to=config.log_to
         )
         context = ray.get_runtime_context()
-        with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
-            warnings.simplefilter("ignore", DeprecationWarning)
-            place = HostInfo(
-                str(ray.util.get_node_ip_address()),  # type: ignore[no-untyped-call]
-                context.get_node_id(),
-                os.getpid(),
-                await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
-            )
+        host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
+        place = HostInfo(host, context.get_node_id(), os.getpid())
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
         self._has_started = asyncio.Event()
@@ -353,12 +346,22 @@ class ReplicaActor(RoleActor):
 
 
 class GatewayActor(RoleActor):
-    """The Ray actor for ``.remote()`` calls that a process cannot make directly."""
+    """The Ray actor around a gateway."""
 
-    async def call(self, gateway_call: bytes, *values: Any) -> Any:
-        """See ``GatewayRole.call``; ``gateway_call`` is an encoded ``GatewayCall``."""
+    async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]
+        await super().__init__(boot)  # type: ignore[misc, func-returns-value]
+        self._context = ray.get_runtime_context()
+        self._retiring = asyncio.get_running_loop().create_task(self._retire())
+
+    async def collect(self) -> Any:
+        """See ``GatewayRole.collect``. The key is this task's id: an argument would cost a quarter of a Ray call."""
         gateway = await self._gateway()
-        return await gateway.call(gateway.decode_call(gateway_call), values)
+        return await gateway.collect(str(self._context.get_task_id()))
+
+    async def _retire(self) -> None:
+        await (await self._gateway()).has_retired.wait()
+        await self.stop()
+        await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
 
     async def leave(self) -> None:
         """See ``GatewayRole.leave``."""
@@ -460,22 +463,23 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
 
 
 def gateway_on(plan: Plan, node_id: str) -> Any:
-    """Return the actor handle of a node's gateway, which is started if there is none."""
+    """Return the actor handle of a node's gateway, which is started if there is none.
+
+    It asks for no resources, so it fits on a full node. If the node is draining, it runs on another.
+    """
     options = {
         **_options(plan.actor_name(Role.GATEWAY, node_id)),
-        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=False),
+        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=True),
+        "memory": None,
+        "enable_task_events": False,
         "max_task_retries": -1,
-        # More than the gateway admits, of both kinds: it refuses calls with an error, where Ray would silently queue
-        # them.
-        "max_concurrency": 4 * plan.config.max_calls_per_gateway,
+        # Enough for all calls that can wait, so that these never keep out the call that they wait for.
+        "max_concurrency": min(
+            4 * max(plan.config.max_parked_calls, plan.config.max_calls_per_process, 200_000), 1 << 30
+        ),
     }
     boot = plan.boot(Role.GATEWAY, gateway_index(node_id))
     return _gateway_actor.options(**options).remote(msgspec.msgpack.encode(boot))
-
-
-def gateway_index(node_id: str) -> int:
-    """Return the index of a node's gateway: a number made from the node id."""
-    return int(node_id[:12], 16)
 
 
 def gateways_of(plan: Plan) -> list[Key]:

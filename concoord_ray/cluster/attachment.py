@@ -12,37 +12,33 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import itertools
 import os
 import socket
 import sys
 import threading
 import time
-from collections import deque
 from pathlib import Path
 from typing import Any
 
 import ray
 
 from concoord_ray.client import calls
-from concoord_ray.client.calls import SubmittedCall
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
-from concoord_ray.cluster.actors import RayDiscovery, gateway_index, gateway_on
+from concoord_ray.cluster.actors import RayDiscovery, gateway_on
 from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.cluster.ray_private import worker_id as ray_worker_id
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Role
-from concoord_ray.roles.directory import Boot, Directory
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.roles.directory import Boot, Directory, gateway_index
 from concoord_ray.rsm.command import Command
 
-#: Time that a call takes from here to the leader while nothing fails: at most, and usually.
-_ARRIVED_S = 1.0
-_ON_ITS_WAY_S = 0.05
-#: Interval of a call's checks whether those before it have ended.
-_LOOK_S = 0.0002
+#: Longest wait for a gateway to start, and the intervals of checks for it and of requests to Ray meanwhile.
+_GATEWAY_TIMEOUT_S = 60.0
+_POLL_S = 0.001
+_ASK_AGAIN_S = 0.5
 
 
 class Attachment:
@@ -69,72 +65,62 @@ class Attachment:
             description,
             lambda: ray_worker_id() == worker_id,
             gateway=gateway_index(node_id),
-            is_task_running=TASKS.is_running,
+            start_gateway=None if self._is_inherited else self._start_gateway,
             is_current=(lambda: True) if self._is_inherited else lambda: _is_current(plan, worker_id),
         )
         if inherited is not None:
             self.client.learn(inherited)
         self.client.start()
-        #: Time of the last ``.remote()`` call through the gateway.
-        self._by_gateway_s = -_ARRIVED_S
-        #: Calls that ``.remote()`` made directly and that had not ended when the last one was made.
-        self._direct: deque[SubmittedCall] = deque()
-        #: Numbers this process's calls at the gateway, which keeps them in order.
-        self.orders = itertools.count()
-        # Started even if ``.remote()`` is never called: the gateway notices when this process dies.
-        self._gateway: Any = gateway_on(plan, node_id) if inherited is None else None
+        #: The gateway that this process last used, and its actor handle.
+        self._gateway: tuple[Member | None, Any] = None, None
+        if inherited is None and not is_worker():  # A worker may be idle again before a gateway has started.
+            self._start_gateway()
 
     def is_usable(self) -> bool:
         """Return whether calls can be made over it."""
         return not self.client.is_closed and self._is_connected()
 
-    @functools.cached_property
-    def _own_refs(self) -> OwnRefs | None:
-        # In workers Ray takes its core down before anything here can hear of it, and a core that is used then ends the
-        # process. Nor would Ray tell a worker when others have dropped such a ref, so it would never be idle.
-        return None if self._is_inherited or is_worker() else own_refs()
-
-    # ``.remote()`` makes some calls directly and others through the gateway. The methods below keep them in order:
-    # without failures, one process's calls are executed in the order in which it made them.
-
-    def own_refs_in_order(self) -> OwnRefs | None:
-        """Return a source of refs that this process resolves itself, for a ``.remote()`` call without the gateway.
-
-        Return None if there are no such refs, or if the call could overtake an earlier one that is at the gateway.
-        """
-        since_s = time.monotonic() - self._by_gateway_s
-        is_arrived = since_s > _ARRIVED_S and self.client.has_gateway
-        if since_s < _ON_ITS_WAY_S or not (is_arrived or self.client.travelling.is_empty):
-            return None
-        return self._own_refs
-
-    def made_directly(self, call: SubmittedCall) -> None:
-        """Note a call that was made without the gateway."""
-        with contextlib.suppress(IndexError):  # Another thread was faster.
-            while self._direct[0].ending is not None:
-                self._direct.popleft()
-        self._direct.append(call)
-
-    def wait_for_direct_calls(self) -> None:
-        """Keep the next call, which takes the gateway, from overtaking earlier direct calls; for a second at most."""
-        until_s = time.monotonic() + _ARRIVED_S
-        for call in self._direct.copy():
-            while call.ending is None and time.monotonic() < until_s:
-                time.sleep(_LOOK_S)
-
-    def made_by_gateway(self) -> None:
-        """Note that a call was made through the gateway."""
-        self._by_gateway_s = time.monotonic()
-
-    @property
-    def gateway(self) -> Any:
-        """The actor handle of this node's gateway."""
+    def own_refs(self) -> OwnRefs | None:
+        """Return the source of the refs that this process resolves itself, if it can."""
         if self._is_inherited:
             raise ConfigurationError(
                 "This process was forked from one that uses Ray, which does not work in forked children. Call "
                 "handle.method(...) or await handle.method.aio(...) here, or start the process by 'spawn'."
             )
-        return self._gateway
+        return self._own_refs
+
+    @functools.cached_property
+    def _own_refs(self) -> OwnRefs | None:
+        # In workers Ray takes its core down before anything here can hear of it, and a core that is used then ends the
+        # process. Nor would Ray tell a worker when others have dropped such a ref, so it would never be idle.
+        return None if is_worker() else own_refs()
+
+    def gateway_ref(self, deadline_s: float | None) -> ray.ObjectRef[Any]:
+        """Return a new ref that the gateway resolves. Blocks while no gateway has promised this process to stay."""
+        client, link = self.client, self.client.caller.gateway
+        began_s = time.monotonic()
+        ask_at_s = began_s
+        while (member := link.member) is None and not client.is_on_loop:
+            client.check_open()
+            now_s = time.monotonic()
+            if now_s > (deadline_s or began_s + _GATEWAY_TIMEOUT_S):
+                raise CallTimeout(
+                    f"This node's gateway, which .remote() needs, was not ready within {now_s - began_s:.1f} s. The "
+                    f"call was not sent: retry, or call the method directly. concoord.status() lists the gateways."
+                )
+            if now_s >= ask_at_s:
+                ask_at_s = now_s + _ASK_AGAIN_S
+                client.on_loop(link.use)
+                self._start_gateway()
+            time.sleep(_POLL_S)
+        if member is None or member != self._gateway[0]:
+            self._gateway = member, gateway_on(self.plan, self.node_id)
+        ref: ray.ObjectRef[Any] = self._gateway[1].collect.remote()
+        return ref
+
+    def _start_gateway(self) -> None:
+        if self.is_usable() and threading.main_thread().is_alive():
+            gateway_on(self.plan, self.node_id)
 
 
 class _OwnDiscovery(RayDiscovery):
@@ -154,7 +140,8 @@ _attachments: dict[str, Attachment] = {}
 #: In a forked child: what its parent was attached to. The parent's attachments are kept so that they are not finalized.
 _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 _parents: list[Attachment] = []
-_lock = threading.Lock()
+#: Reentrant, since a finalizer may make a call while its thread attaches.
+_lock = threading.RLock()
 
 
 def attachments() -> list[Attachment]:
@@ -188,7 +175,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
         if known is not None and is_usable and plan.run_id == known.plan.run_id:
             return known  # The caller's ids are out of date.
         if known is not None and is_usable:
-            known.client.declare_gone()
+            known.client.on_loop(known.client.caller.gone)
         elif known is not None:
             known.client.close()
         made = _attachments[name] = Attachment(plan, worker_id, directory, node_id)
@@ -255,7 +242,7 @@ def detach(name: str) -> None:
     with _lock:
         known = _attachments.pop(name, None)
     if known is not None:
-        known.client.is_gone = True
+        known.client.caller.is_gone = True
         known.client.close()
 
 
@@ -267,7 +254,7 @@ def _detach_all() -> None:
 def _forget_in_child() -> None:
     """Drop the parent's attachments in a forked child: their threads do not run here."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
-    _lock = threading.Lock()
+    _lock = threading.RLock()
     for name, attachment in _attachments.items():
         _inherited[name] = (attachment.plan, attachment.client.directory, attachment.node_id)
         _parents.append(attachment)

@@ -35,7 +35,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.directory import MemberReport, gateway_index
 from concoord_ray.rsm.command import Resize
 from concoord_ray.rsm.snapshot import header as snapshot_header
 
@@ -490,7 +490,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     gateways = []
     for node in nodes:
         report = reports.get((Role.GATEWAY, node))
-        gateways.append(_member_status(Role.GATEWAY, actors.gateway_index(node), report, view, node))
+        gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,

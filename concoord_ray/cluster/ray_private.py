@@ -20,6 +20,7 @@ import logging
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, GeneratorType
@@ -44,8 +45,6 @@ _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
 _serials = itertools.count(1)
 
-#: Held while Ray disconnects this process: using the core meanwhile would end the process.
-_disconnecting = threading.RLock()
 #: Timeout of the trial ref, and its value.
 _TRIAL_S = 5.0
 
@@ -221,15 +220,16 @@ class _Leaving:
         self._leave()
 
 
-def before_disconnect(leave: Callable[[], None]) -> None:
+def before_disconnect(leave: Callable[[], None]) -> bool:
     """Call ``leave`` when ``ray.shutdown`` begins, while Ray still counts references. Safe to repeat.
 
-    Without it: if a process calls ``ray.shutdown`` while it has handles of objects without a name that it passed on,
-    these objects exist until they are deleted.
+    Without it: return False. If a process calls ``ray.shutdown`` while it has handles of unnamed objects that it passed
+    on, these objects exist until they are deleted.
     """
     thrown_away = _find("ray._private.worker", "global_worker.serialization_context_map")
-    if isinstance(thrown_away, dict) and _Leaving not in thrown_away:
-        thrown_away[_Leaving] = _Leaving(leave)
+    if isinstance(thrown_away, dict) and leave not in thrown_away:
+        thrown_away[leave] = _Leaving(leave)
+    return isinstance(thrown_away, dict)
 
 
 def on_end(
@@ -246,30 +246,28 @@ def on_end(
     """
     add = _find("ray._private.worker", _ADD_DROPPED)
     on_completed = getattr(ref, "_on_completed", None)
-    if dropped is None or add is None or on_completed is None:
+    if add is None or on_completed is None:
         ref.future().add_done_callback(lambda future: ended(future.exception()))
         return
-    has_ended = threading.Event()
+    has_ended = False
 
     def complete(result: Any) -> None:
-        has_ended.set()
+        nonlocal has_ended
+        has_ended = True
         is_raised = isinstance(result, ray.exceptions.RayTaskError)
         error = result.as_instanceof_cause() if is_raised else result
         ended(error if isinstance(error, ray.exceptions.RayError) else None)
 
-    def drop(_: bytes) -> None:
-        if not has_ended.is_set():
-            dropped()
-
     on_completed(complete)
-    add(ref, drop)
+    if dropped is not None:
+        add(ref, lambda _: None if has_ended else dropped())
 
 
 class OwnRefs:
     """Create ObjectRefs that belong to no task: this process owns them, and sets their values itself.
 
     Ray asks the owner of a ref for its value. Here this process gives its own core the answer that an owner would send,
-    and the core passes it on to every reader, in any process. Thread-safe.
+    and the core passes it on to every reader, in any process. Thread-safe, without a lock.
 
     If an actor keeps such a ref after the call that brought it, the value stays here as long as this process: Ray tells
     only owners that it has recorded when others drop a ref.
@@ -277,21 +275,34 @@ class OwnRefs:
 
     def __init__(self) -> None:
         worker: Any = ray._private.worker.global_worker
-        self._worker, self._id = worker, worker.worker_id
+        self._is_closed = False
+        #: One item for each thread that is using Ray's core.
+        self._in_use: set[object] = set()
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
         self._make_answer = _find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
 
+    def close(self) -> None:
+        """Stop using Ray's core, which ends the process if it is used while ``ray.shutdown`` takes it down."""
+        self._is_closed = True
+        until_s = time.monotonic() + _TRIAL_S
+        while self._in_use and time.monotonic() < until_s:
+            time.sleep(0.001)
+
     def new(self) -> ray.ObjectRef[Any]:
-        """Return a ref without a value yet. Raises Ray's error after ``ray.shutdown``."""
-        with _disconnecting:
-            self._worker.check_connected()
-            made: ray.ObjectRef[Any] = ray.ObjectRef(
-                ray.ObjectRef.from_random().binary(), self._address, "", skip_adding_local_ref=False
-            )
-            self._register(made.binary(), ray.ObjectRef.nil(), self._address, b"")
-        return made
+        """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
+        use = object()
+        try:
+            self._in_use.add(use)  # Before the flag is read; ``close`` takes the other order.
+            if self._is_closed:
+                raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
+            key = ray.ObjectRef.from_random().binary()
+            made: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
+            self._register(key, ray.ObjectRef.nil(), self._address, b"")
+            return made
+        finally:
+            self._in_use.discard(use)
 
     def resolve(self, ref: ray.ObjectRef[Any], value: Any) -> None:
         """Set the value of a ref, once; a RayTaskError is raised where the ref is read.
@@ -302,38 +313,29 @@ class OwnRefs:
         answer = self._make_answer()
         answer.object.data = value if type(value) is bytes else found.to_bytes()
         answer.object.metadata = found.metadata
-        data = answer.SerializeToString()
-        with _disconnecting:
-            if self._worker.connected and self._worker.worker_id == self._id:
-                self._register(ref.binary(), ray.ObjectRef.nil(), self._address, data)
+        key = ref.binary()
+        try:
+            self._in_use.add(key)
+            if not self._is_closed:
+                self._register(key, ray.ObjectRef.nil(), self._address, answer.SerializeToString())
+        finally:
+            self._in_use.discard(key)
 
 
 def own_refs() -> OwnRefs | None:
     """Return a tested source of ObjectRefs that this process resolves itself; None if this Ray does not support it.
 
-    Without it: every ``.remote()`` call passes through the gateway, and takes twice as long.
+    Without it: every ref comes from the gateway, and takes twice as long.
     """
-    worker = _find("ray._private", "worker")
-    disconnect = getattr(worker, "disconnect", None)
-    if disconnect is None or is_ray_client():
-        return None
-    if not hasattr(disconnect, "__wrapped__"):  # ``ray.shutdown`` calls it before it stops the core.
-
-        @functools.wraps(disconnect)
-        def disconnect_alone(*args: Any, **kwargs: Any) -> Any:
-            with _disconnecting:
-                return disconnect(*args, **kwargs)
-
-        worker.disconnect = disconnect_alone
     try:
         refs = OwnRefs()
         trial = refs.new()
         refs.resolve(trial, _TRIAL_S)
         is_right = trial.future().result(_TRIAL_S) == _TRIAL_S
     except Exception as error:  # On this Ray the names may mean something else.
-        logger.info("calls by .remote() take the gateway: %r", error)
+        logger.info("all ObjectRefs come from the gateway: %r", error)
         return None
-    return refs if is_right else None
+    return refs if is_right and before_disconnect(refs.close) else None
 
 
 # Records that the whole cluster shares.
@@ -498,16 +500,18 @@ class WorkerTasks:
     """
 
     def __init__(self) -> None:
+        self.is_actor = False
         self._run: _Attempt | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def forked(self) -> None:
         """Replace the lock in a forked child: another thread may have held it."""
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def of_caller(self) -> str:
         """See ``calls.RayTasks``. Empty in an actor: what an actor holds is released when its process ends."""
-        if ray.get_runtime_context().get_actor_id() is not None:
+        if self.is_actor or ray.get_runtime_context().get_actor_id() is not None:
+            self.is_actor = True
             return ""
         if threading.current_thread() is threading.main_thread():
             return self._of_main_thread()

@@ -10,6 +10,7 @@ keeps known members for a while; connecting to one that is gone does no harm.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,8 +54,11 @@ class HostInfo(msgspec.Struct, frozen=True):
     host: str
     node_id: str
     pid: int
-    #: Whether Ray has started this actor before.
-    is_restarted: bool = False
+
+
+def gateway_index(node_id: str) -> int:
+    """Return the index of a node's gateway: a number derived from the node id."""
+    return int.from_bytes(hashlib.blake2b(node_id.encode(), digest_size=6).digest(), "big")
 
 
 class Discovery(Protocol):

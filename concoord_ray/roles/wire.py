@@ -33,6 +33,7 @@ from concoord_ray.rsm.command import (
     Kept,
     Leading,
     NotLeader,
+    Outcome,
     Read,
     Reply,
     Request,
@@ -50,17 +51,42 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="typ
     started: int
 
 
-class LeaseOver(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field="type"):
-    """Client to its node's gateway: I cannot renew my lease, so tell everyone who waits for the loss of a grant."""
+class Result(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a call ended, for the readers of its ObjectRef."""
 
-    session: int
+    outcome: Outcome
+    payload: bytes
+    #: The caller's ``client.calls.make_handle``, pickled: a reader may not have imported the package yet.
+    make_handle: bytes = b""
+
+
+class Post(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field="type", gc=False):
+    """Client to gateway: resolve the ObjectRef with this key."""
+
+    key: str
+    result: Result
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field="type"):
+    """Client to gateway, regularly: the keys of new ObjectRefs that I will post to, and of those that have resolved."""
+
+    pending: list[str]
+    resolved: list[str]
+
+
+class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="type"):
+    """Gateway to client: I will not retire while you are connected."""
+
+
+class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):
+    """Gateway to client: the ensemble is being shut down, so end your calls."""
 
 
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Halt,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
-    Report, Directory, AskDirectory, Watch, LeaseOver,
+    Report, Directory, AskDirectory, Watch, Post, Claim, Serving, ShuttingDown,
 ]  # fmt: skip
 
 #: Messages that overtake large values in the send queue: heartbeats, and what all others may wait for.

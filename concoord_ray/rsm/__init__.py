@@ -18,8 +18,7 @@ Sessions:
 Exactly once:
 
 - R6. Replies are acknowledged one by one, not up to a highest seq: one waiting ``acquire`` would keep all later replies
-  for hours. The calling process acknowledges, not the gateway, because Ray may repeat a gateway call that has answered.
-  A command that arrives again after its reply was acknowledged ends with ``OutcomeUnknown``.
+  for hours. A command that arrives again after its reply was acknowledged ends with ``OutcomeUnknown``.
 - R7. A cancellation is a command in the log. A waiting call leaves its queue, a call that has not executed never will,
   and a grant whose reply is not acknowledged is given back. Any other effect stays.
 - R8. Replicas do not share who waits for which reply, so clients send unanswered calls again after a change of leader.

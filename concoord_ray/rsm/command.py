@@ -285,9 +285,16 @@ class Keep(_Command, frozen=True, array_like=True, tag=17):
     last_session: int = 0
 
 
+class SetLease(_Command, frozen=True, array_like=True, tag=30):
+    """Change the lease of the entry's own session, and renew it."""
+
+    ttl_ns: int
+
+
 Command = Union[
     OpenSession,
     CloseSession,
+    SetLease,
     ExpireSession,
     Create,
     Delete,
@@ -335,11 +342,13 @@ class Outcome(IntEnum):
 PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True):
+class Refusal(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A ``ConcoordError``, by the name of its class."""
 
     error: str
     message: str
+    #: With ``SessionExpired``: the session held nothing and waited for nothing, so the call may move to a new one.
+    was_idle: bool = False
 
 
 class CancelResult(IntEnum):

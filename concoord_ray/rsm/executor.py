@@ -61,6 +61,7 @@ from concoord_ray.rsm.command import (
     Outcome,
     Reply,
     Resize,
+    SetLease,
     decode_batch,
     decode_command,
     encode_message,
@@ -135,7 +136,7 @@ class Applied(msgspec.Struct, gc=False):
     resized_slot: int = -1
     #: This replica's digests for the divergence checks among these slots.
     digests: list[DigestReport] = []
-    #: Sessions opened, as (id, lease in ns), and sessions ended.
+    #: Sessions opened or given a new lease, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
     #: Sessions with too many unacknowledged results.
@@ -164,6 +165,9 @@ class Calls:
         self._ensemble = ensemble
         self._sessions: dict[int, Session] = {}
         self._ended = EndedSessions(_ENDED_SESSIONS)
+        #: Sessions that expired while they held nothing and waited for nothing. A hint, and not in snapshots: a replica
+        #: that lacks it only lets the process see a SessionExpired.
+        self._expired_idle: dict[int, None] = {}
         self._nonces: dict[int, int] = {}
         self._next_session = 1
         self._tokens = self._first_token = generation << GENERATION_SHIFT
@@ -307,6 +311,10 @@ class Calls:
     def _expire(self, entry: Entry, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
+            if not session.holdings and not session.parked:
+                self._expired_idle[session.id] = None
+                if len(self._expired_idle) > _ENDED_SESSIONS:
+                    del self._expired_idle[next(iter(self._expired_idle))]
             self._end(session)
         if entry.seq:
             self._applied.replies.append(as_reply(entry, value(None)))
@@ -657,7 +665,8 @@ class Executor(Calls):
                 self._reply(entry, None, value(None))
             self._run_ready(None)
         else:
-            self._reply(entry, None, refuse(self._ended.error(entry.session, entry.seq)))
+            error = self._ended.error(entry.session, entry.seq)
+            self._reply(entry, None, refuse(error, was_idle=entry.session in self._expired_idle))
 
     def _run_ready(self, object_id: int | None) -> None:
         """Run the guarded calls that a command has made ready, until no guard of a waiting call holds."""
@@ -701,6 +710,10 @@ class Executor(Calls):
         if isinstance(command, CloseSession):
             self._end(session)
             self._delete(self._keepers.end(session.id))
+            return value(None)
+        if isinstance(command, SetLease):
+            session.ttl_ns = command.ttl_ns
+            self._applied.opened.append((session.id, session.ttl_ns))
             return value(None)
         if isinstance(command, EndTask):
             self._end_task(session, command.task)

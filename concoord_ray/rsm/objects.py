@@ -497,6 +497,6 @@ def no_such(name: str) -> Answer:
     return refuse(NoSuchObject(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
 
 
-def refuse(error: ConcoordError) -> Answer:
+def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
     """Return a refusal by the ensemble itself as an answer."""
-    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error))))
+    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))

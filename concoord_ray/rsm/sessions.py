@@ -2,7 +2,7 @@
 
 A session is opened in the log and numbers its commands. For each seq it remembers one state: parked, answered (with the
 reply), or acknowledged (the number only, as part of a range). A seq that arrives again is answered from here, and never
-executed again, whichever leader or gateway it was sent to.
+executed again, whichever leader it was sent to.
 
 Acknowledgements are per seq, not a low-water mark: one parked acquire would hold it back for hours.
 

@@ -26,6 +26,7 @@ import ray
 import concoord_ray as concoord
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
+from tests.bench.refs import remote_calls
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
 _PROCESSES = 8
@@ -109,13 +110,6 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
     loop.close()
     targets = {"direct call": 0.30, "direct call, @readonly": 0.22, ".remote()": 0.7}
     found = rows(alone, _BARE, targets)
-    event = concoord.Event.options(ensemble="bench").remote()
-    event.set()
-    through_gateway = {
-        _BARE: lambda: ray.get(bare.increment.remote()),
-        ".remote() through the gateway": lambda: ray.get(event.wait.remote()),
-    }
-    found += rows(latencies(through_gateway, rounds=rounds, calls_per_round=100), _BARE, {})[1:]
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
     goals = {".aio(), 1,000 at once": 15.0, ".remote(), 1,000 at once": 3.0}
     return [*found, *throughput_rows(named, f"{_BARE}, 1,000 at once", goals)], alone
@@ -292,6 +286,7 @@ def main() -> None:
                     f"SIGKILL of the leader to the next answer: median {middle:.0f} ms, at most {longest:.0f} ms "
                     f"(targets 25 and 150)"
                 )
+                found += remote_calls("bench", rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

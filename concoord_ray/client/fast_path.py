@@ -1,0 +1,238 @@
+"""The fast path: a thread that blocks for a call sends it and reads the reply itself, so no other thread has to wake.
+
+It is only a shortcut. If the reply is late, or anything unexpected happens, the client's loop takes over the same
+record and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import logging
+import math
+import secrets
+import socket
+import struct
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+
+from concoord_ray.client.caller import Caller
+from concoord_ray.client.calls import PARKS, PendingCall
+from concoord_ray.config import Config
+from concoord_ray.errors import (
+    ConcoordError,
+)
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, FrameParser, frame, pack_length
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
+from concoord_ray.net.sockets import PEER_TIMEOUT_S, notice_death
+from concoord_ray.paxos.messages import Member
+from concoord_ray.roles.wire import decode, encode
+from concoord_ray.rsm.command import (
+    REFUSED,
+    Burst,
+    Busy,
+    Entry,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+)
+
+logger = logging.getLogger(__name__)
+
+#: The largest command for the fast path: a longer one would hold up what is urgent.
+_MAX_BYTES = 64 << 10
+#: After how many calls without a connection to open one, and after how long again if it has failed.
+_OPEN_AFTER_CALLS = 3
+_OPEN_AGAIN_S = 1.0
+#: How long a call may take here. The others are for the client's loop, which knows of timeouts and changes of leader.
+PATIENCE_S = 0.1
+#: After this time ``end_if_late`` closes the connection under a call.
+_LATE_S = 2 * PATIENCE_S
+_READ_BYTES = 64 << 10
+
+
+class FastConnection:
+    """A blocking connection to the leader, which one call uses at a time."""
+
+    def __init__(self, identity: PeerIdentity, secret: bytes, leader: Member, address: Address, config: Config) -> None:
+        """Connect. Raises OSError, or ConcoordError if the handshake fails."""
+        self.leader = leader
+        self._late_at_s = math.inf
+        self._parser = FrameParser(config.max_frame_bytes)
+        self._sock = socket.create_connection(address, timeout=HANDSHAKE_TIMEOUT_S)
+        try:
+            notice_death(self._sock, PEER_TIMEOUT_S)
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._shake_hands(ConnectorHandshake(identity, secret, leader))
+        except BaseException:
+            self._sock.close()
+            raise
+        self._sock.settimeout(None)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(PATIENCE_S * 1e6)))
+
+    def __del__(self) -> None:
+        """Close the connection, which an interrupted call may have dropped."""
+        if hasattr(self, "_sock"):
+            self._sock.close()
+
+    def _shake_hands(self, handshake: ConnectorHandshake) -> None:
+        self._sock.sendall(frame(handshake.start()))
+        while True:
+            for payload in self._read():
+                step = handshake.receive(payload)
+                if step.reply is not None:
+                    self._sock.sendall(frame(step.reply))
+                if step.error is not None:
+                    raise step.error
+                if step.peer is not None:
+                    return  # What follows in the same read says that the replica leads.
+
+    def exchange(self, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+        """Send an entry and return its reply; ``Busy`` if the replica did not take it, None if the reply is late.
+
+        Raises OSError if the connection fails, or the replica does not lead: it may have taken the entry before it lost
+        its leadership.
+        """
+        self._late_at_s = time.monotonic() + _LATE_S
+        request = encode(Read(entry) if readonly else Request(entry))
+        self._sock.sendall(pack_length(len(request)) + request)
+        while True:
+            try:
+                payloads = self._read()
+            except BlockingIOError:  # The kernel's timeout: Python's own would cost another system call each time.
+                return None
+            for payload in payloads:
+                message = decode(payload)
+                if type(message) is Burst:
+                    message = next((each for each in message.messages if _answers(each, entry)), message)
+                if type(message) is Reply or type(message) is Busy:
+                    # Others are late answers to calls that went on by the loop.
+                    if message.seq == entry.seq and message.session == entry.session:
+                        return message
+                elif isinstance(message, NotLeader):
+                    raise ConnectionAbortedError("the replica does not lead")
+
+    def end_if_late(self) -> None:
+        """End an exchange that the kernel's timeout does not end, since each signal to the process starts it anew."""
+        if time.monotonic() > self._late_at_s:
+            with contextlib.suppress(OSError):  # It is closed.
+                self._sock.shutdown(socket.SHUT_RDWR)
+
+    def _read(self) -> list[bytes]:
+        data = self._sock.recv(_READ_BYTES)
+        if not data:
+            raise ConnectionResetError("the replica has closed the connection")
+        return self._parser.feed(data)
+
+    def descriptor(self) -> int:
+        """Return the file descriptor of the socket, -1 once it is closed."""
+        return self._sock.fileno()
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._sock.close()
+
+
+def _answers(message: Request | Read | Reply, entry: Entry) -> bool:
+    return isinstance(message, Reply) and message.seq == entry.seq and message.session == entry.session
+
+
+class FastPath:
+    """Opens, lends and replaces the one ``FastConnection`` of a client. Thread-safe."""
+
+    def __init__(self, caller: Caller, on_loop: Callable[..., None]) -> None:
+        self._caller = caller
+        self._on_loop = on_loop
+        #: The connection, while no call uses it.
+        self._free: deque[FastConnection] = deque()
+        #: A weak reference: a connection that an interrupted call has dropped closes itself.
+        self.connection: Callable[[], FastConnection | None] = lambda: None
+        self._open_at_s = 0.0
+        self._calls_without = 0
+        self._is_closed = False
+
+    def attempt(self, call: PendingCall) -> None:
+        """Try to finish a ``NEW`` call. If it has no ending afterwards, the loop has to take it over."""
+        caller = self._caller
+        if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
+            return
+        try:
+            connection = self._free.pop()
+        except IndexError:
+            self._calls_without += 1
+            if self._calls_without >= _OPEN_AFTER_CALLS and self._may_open():
+                self._on_loop(self._open)
+            return
+        is_usable = False
+        try:
+            is_usable = caller.is_led_by(connection.leader) and self._exchange(connection, call)
+        finally:
+            if is_usable:
+                self._free.append(connection)
+            else:
+                connection.close()
+        if not is_usable:
+            self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
+
+    def _exchange(self, connection: FastConnection, call: PendingCall) -> bool:
+        """Send a call and read its reply. Return whether the connection is good for the next."""
+        entry = self._caller.number(call)
+        if entry is None or len(entry.command) > _MAX_BYTES:
+            return True
+        call.may_be_sent = not call.readonly
+        try:
+            reply = connection.exchange(entry, readonly=call.readonly)
+        except (OSError, ConcoordError, ValueError):  # Closed, or not understood: the loop finds out more.
+            return False
+        if reply is None:
+            return call.flags & PARKS != 0
+        if not isinstance(reply, Reply):
+            call.may_be_sent = False
+            return False
+        if reply.outcome is not REFUSED:  # Else the loop gets the same answer, and knows what to do.
+            self._caller.answered(call, reply)
+        return True
+
+    def tick(self) -> None:
+        """End an exchange that takes too long."""
+        connection = self.connection()
+        if connection is not None and not self._free:
+            connection.end_if_late()
+
+    def close(self) -> None:
+        """Close the connection, unless a call uses it."""
+        self._is_closed = True
+        with contextlib.suppress(IndexError):
+            self._free.pop().close()
+
+    def _may_open(self) -> bool:
+        has_tls = self._caller.node.links.has_tls
+        return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
+
+    def _open(self) -> None:
+        leader = self._caller.leader_address()
+        if leader is not None and self._may_open():
+            self._open_at_s, self._calls_without = math.inf, 0  # One attempt at a time.
+            in_background(self._connect, *leader)
+
+    def _connect(self, leader: Member, address: Address) -> None:
+        boot = self._caller.node.boot
+        identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
+        try:
+            connection = FastConnection(identity, boot.secret, leader, address, boot.config)
+        except (OSError, ConcoordError) as error:
+            logger.info("no fast path to %s: %s", leader, error)
+            self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
+            return
+        self._free.append(connection)
+        self.connection, self._open_at_s = weakref.ref(connection), 0.0
+        if self._is_closed:
+            self.close()
+
+
+def in_background(function: Callable[..., object], *arguments: object) -> None:
+    """Run a function on a new daemon thread. ``Thread.start`` would wait for that thread, where a finalizer may run."""
+    _thread.start_new_thread(function, arguments)

@@ -1,0 +1,120 @@
+"""What ``.remote()`` costs where users call it, next to an ``asyncio.Semaphore`` in one bare async actor."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import ray
+
+import concoord_ray as concoord
+from tests.bench.measure import Row, Samples, latencies, rows
+
+_CONTENDERS = 6
+_TASKS = 200
+
+
+def _bare_actor() -> Any:
+    class Bare:  # Pickled by value, like ``Fresh``, so that using it imports nothing.
+        def __init__(self) -> None:
+            self.permits = asyncio.Semaphore(1)
+
+        async def acquire(self) -> bool:
+            return await self.permits.acquire()
+
+        async def release(self) -> None:
+            self.permits.release()
+
+        async def increment(self) -> int:
+            return 1
+
+    actor: Any = ray.remote(num_cpus=0)(Bare)
+    return actor.remote()
+
+
+def _by_refs(semaphore: Any) -> None:
+    ray.get(semaphore.acquire.remote())
+    ray.get(semaphore.release.remote())
+
+
+def _directly(semaphore: Any) -> None:
+    semaphore.acquire()
+    semaphore.release()
+
+
+def _alone(where: str, bare: Any, semaphore: Any, counter: Any, rounds: int) -> list[Row]:
+    found = []
+    for what, use, ours in (
+        ("acquire and release", _by_refs, semaphore),
+        ("increment", lambda each: ray.get(each.increment.remote()), counter),
+    ):
+        name, base = f"{what}, .remote() in {where}", f"bare {what} in {where}"
+        ways = {base: partial(use, bare), name: partial(use, ours)}
+        found += rows(latencies(ways, rounds=3 * rounds, calls_per_round=30, warm_up=50), base, {name: 1.3})
+    return found
+
+
+class _Contender:
+    def repeat(self, use: Callable[[Any], None], semaphore: Any) -> None:
+        for _ in range(30):
+            use(semaphore)
+
+
+def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
+    actor: Any = ray.remote(num_cpus=0)(_Contender)
+    contenders, task = [actor.remote() for _ in range(_CONTENDERS)], ray.remote(_by_refs)
+
+    def contend(use: Callable[[Any], None], permits: Any) -> None:
+        ray.get([each.repeat.remote(use, permits) for each in contenders])
+
+    def run_tasks(permits: Any) -> None:
+        ray.get([task.remote(permits) for _ in range(_TASKS)])
+
+    base, by_refs, directly = (f"six actors contend, {how}" for how in ("bare", ".remote()", "directly"))
+    ways = {
+        base: partial(contend, _by_refs, bare),
+        by_refs: partial(contend, _by_refs, semaphore),
+        directly: partial(contend, _directly, semaphore),
+    }
+    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.3, directly: 0.36})
+    base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
+    ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
+    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})
+
+
+def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
+    """Measure from the handle's way to a new actor, where it imports the package, to the first result."""
+
+    class Fresh:
+        def call(self, handle: Any) -> None:
+            if handle is not None:
+                ray.get(handle.increment.remote())
+
+    actor: Any = ray.remote(num_cpus=0)(Fresh)
+    base, ours = "bare first call of a process", "first call of a process"
+    samples = {base: Samples(), ours: Samples()}
+    for _ in range(rounds):
+        for name, handle in ((base, bare), (ours, counter)):
+            fresh = actor.remote()
+            ray.get(fresh.call.remote(None))
+            began_s = time.perf_counter()
+            ray.get(fresh.call.remote(handle))
+            samples[name].rounds.append([time.perf_counter() - began_s])
+            ray.kill(fresh)
+    return rows(samples, base, {ours: 6.0})
+
+
+def remote_calls(ensemble: str, rounds: int) -> list[Row]:
+    """Measure ``.remote()`` in a driver, in tasks and in actors."""
+    bare = _bare_actor()
+    semaphore = concoord.Semaphore.options(name="permits", ensemble=ensemble).remote(1)
+    counter = concoord.Counter.options(name="hits", ensemble=ensemble).remote()
+    return [
+        *_alone("a driver", bare, semaphore, counter, rounds),
+        *ray.get(ray.remote(_alone).remote("a task", bare, semaphore, counter, rounds)),
+        *_together(bare, semaphore, rounds),
+        *_first_calls(bare, counter, rounds),
+    ]
