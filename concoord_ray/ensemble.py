@@ -328,7 +328,7 @@ def lease(seconds: float, *, ensemble: str = DEFAULT_ENSEMBLE) -> contextlib.Abs
     Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
     is lost meanwhile, others wait that long. Of overlapping blocks the longest counts; none shortens ``session_ttl_s``.
     """
-    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= 1e9:
+    if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
     return attachment_to(ensemble).client.lease(seconds)
 

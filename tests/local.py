@@ -18,7 +18,7 @@ import pytest
 
 from concoord_ray.client import leader_client
 from concoord_ray.client.client import Client
-from concoord_ray.cluster.refs import Lifeline
+from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.handle import Handle
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.wire import WireMessage
@@ -53,7 +53,7 @@ class LocalEnsemble:
         about = boot(Role.CLIENT, **settings)
         self.executor = Executor(about.ensemble, about.config)
         self.client = Client(about, NoDiscovery(), "a test")
-        self._caller = self.client._caller
+        self._caller = self.client.caller
         self._caller.node.send = self._send  # type: ignore[method-assign]
         self._is_leading = True
         #: Another process's session, and the number of its commands.
@@ -98,11 +98,6 @@ class LocalEnsemble:
 
         self._on_loop(ask)
         return found.result(PATIENCE_S)
-
-    def arrive(self, entry: Entry) -> None:
-        """Execute an entry of this process that took another path, as through a gateway."""
-        self._on_loop(self._decide, entry)
-        self.settle()
 
     def _handle(self, info: Any, lifeline: Lifeline | None = None) -> Handle[Any]:
         return Handle("here", self.client.boot.ensemble, info, lifeline)

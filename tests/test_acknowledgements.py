@@ -20,14 +20,6 @@ def test_the_next_command_carries_the_acknowledgements() -> None:
     assert one.entry(Cancel(0)).acks == ()
 
 
-def test_commands_through_a_gateway_carry_no_acknowledgements() -> None:
-    """The gateway may drop such a command, and this process would not know."""
-    one, _ = session()
-    one.acknowledge(1, 0.0)
-    assert one.entry(Cancel(0), travels=True).acks == ()
-    assert one.entry(Cancel(0)).acks == ((1, 1),)
-
-
 def test_an_interrupt_that_splits_an_acknowledgement_loses_none(monkeypatch: pytest.MonkeyPatch) -> None:
     """A signal handler can raise between any two steps of Python."""
 
@@ -60,9 +52,7 @@ def test_acknowledgements_of_an_abandoned_entry_move_to_the_next(given_up: str) 
     entry = one.entry(Cancel(0))
     sender.submit(Request(entry), 0.0)
     late_s = 2 * CONFIG.quorum_timeout_s
-    if given_up == "taken back":
-        assert sender.take_back(5, entry.seq)
-    elif given_up == "forgotten":
+    if given_up in ("taken back", "forgotten"):
         sender.forget(5, entry.seq)
     elif given_up == "without a leader":
         sender.receive(0, NotLeader(None, True), 0.0)

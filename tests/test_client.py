@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import pytest
 
 from concoord_ray.client.caller import Caller
-from concoord_ray.client.calls import BlockingCall, Encoded, PendingCall, unpack
+from concoord_ray.client.calls import Encoded, PendingCall, portable, unpack
 from concoord_ray.client.client import Client
 from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
-from concoord_ray.objects import Lock
+from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.rsm.command import Call, ListObjects, MethodFlag, Outcome, Reply, encode_plain
 from tests.local import local_ensemble
@@ -67,13 +67,13 @@ def test_cancelling_an_await_after_its_reply_withdraws_the_call(client: Client, 
 def test_interrupting_a_wait_after_its_reply_withdraws_the_call(
     client: Client, answering: Answering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wait = BlockingCall.wait
+    wait = PendingCall.wait
 
-    def interrupted(call: BlockingCall, timeout_s: float | None) -> bool:
+    def interrupted(call: PendingCall, timeout_s: float = -1) -> bool:
         assert wait(call, timeout_s)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(BlockingCall, "wait", interrupted)
+    monkeypatch.setattr(PendingCall, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         client.call(ACQUIRE, flags=MethodFlag.PARKS)
     assert answering.cancelled.get(timeout=PATIENCE_S) is answering.answered.get()
@@ -82,13 +82,13 @@ def test_interrupting_a_wait_after_its_reply_withdraws_the_call(
 def test_interrupting_the_start_of_a_call_withdraws_it(
     client: Client, answering: Answering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = client._begin
+    begin = client.begin
 
     def interrupted(call: PendingCall) -> None:
         begin(call)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(client, "_begin", interrupted)
+    monkeypatch.setattr(client, "begin", interrupted)
     with pytest.raises(KeyboardInterrupt):
         client.call(ACQUIRE, flags=MethodFlag.PARKS)
     assert answering.cancelled.get(timeout=PATIENCE_S) is answering.answered.get(timeout=PATIENCE_S)
@@ -98,12 +98,12 @@ def test_interrupting_the_start_of_a_call_withdraws_it(
 
 
 def test_withdrawing_a_call_that_never_began_has_no_effect(client: Client) -> None:
-    never = BlockingCall(ACQUIRE, False, MethodFlag.PARKS)
-    client._leave(never)
+    never = PendingCall(ACQUIRE, False, MethodFlag.PARKS)
+    client.cancel(never)
     known = threading.Event()
-    client._hand_over(lambda _: known.set(), None)
+    client.on_loop(lambda _: known.set(), None)
     assert known.wait(PATIENCE_S)
-    assert never.ending is None
+    assert never.entry is None
     assert client._thread.is_alive()
     assert not client.is_closed
 
@@ -141,24 +141,24 @@ def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering)
     assert asyncio.run(client.call_async(ACQUIRE, flags=MethodFlag.PARKS)) is True
     client.close()
     assert answering.cancelled.empty()
-    assert all(answering.answered.get().is_settled for _ in range(2))
+    assert all(answering.answered.get().is_taken for _ in range(2))
 
 
 def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may have checked just before that the client is open."""
-    first, second = BlockingCall(ListObjects(), True), BlockingCall(ListObjects(), True)
-    abandon, is_last = client._abandon, threading.Event()
+    first, second = PendingCall(ListObjects(), True), PendingCall(ListObjects(), True)
+    abandon, is_last = client.caller.abandon, threading.Event()
 
     def abandoned() -> None:
         abandon()
         if is_last.is_set():
-            client._hand_over(client._caller.begin, first)
+            client.on_loop(client.caller.begin, first)
         is_last.set()
 
-    monkeypatch.setattr(client, "_abandon", abandoned)
+    monkeypatch.setattr(client.caller, "abandon", abandoned)
     client.close()
     client._thread.join(PATIENCE_S)
-    client._hand_over(client._caller.begin, second)
+    client.on_loop(client.caller.begin, second)
     for call in (first, second):
         assert call.wait(PATIENCE_S)
         with pytest.raises(SessionExpired):
@@ -197,6 +197,39 @@ def test_blocking_an_event_loop_logs_one_warning_per_place(
     assert all("test_client.py" in each and "async with" in each for each in warnings)
 
 
+# Leases.
+
+
+def test_a_session_that_expires_is_replaced_unnoticed_unless_it_held_something(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch) as ensemble:
+        lock, counter = ensemble.make(Lock), ensemble.make(Counter)
+        with lock:
+            counter.increment()
+        ensemble.expire()
+        assert counter.increment() == 2
+        lock.acquire()
+        ensemble.expire()
+        with pytest.raises(SessionExpired):
+            counter.increment()
+        assert counter.increment() == 3
+
+
+def test_the_longest_lease_counts_until_its_block_ends_also_in_a_new_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lease_s() -> int:
+        counter.increment()
+        (session,) = ensemble.executor._sessions.values()
+        return round(session.ttl_ns / 1e9)
+
+    with local_ensemble(monkeypatch, session_ttl_s=10.0) as ensemble:
+        counter = ensemble.make(Counter)
+        with ensemble.client.lease(100):
+            with ensemble.client.lease(50):
+                assert lease_s() == 100
+            ensemble.expire()
+            assert lease_s() == 100
+        assert lease_s() == 10
+
+
 # Results that the caller cannot unpickle.
 
 
@@ -223,6 +256,6 @@ def test_the_error_for_an_unreadable_result_says_that_the_call_was_executed(kind
 
 
 def test_the_error_for_an_unreadable_result_of_a_ref_says_so_too() -> None:
-    on_its_way = pickle.dumps(Encoded(pickle.dumps(Stubborn(ValueError))))
+    on_its_way = pickle.dumps(Encoded(portable(Reply(1, 1, Outcome.VALUE, pickle.dumps(Stubborn(ValueError))))))
     with pytest.raises(ConcoordError, match="was executed"):
         pickle.loads(on_its_way)

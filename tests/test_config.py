@@ -40,13 +40,9 @@ def test_the_smallest_ensemble_and_the_largest_frame_are_valid() -> None:
     Config(acceptors=1, replicas=1, registries=1, max_frame_bytes=LARGEST_FRAME_BYTES)
 
 
-def test_shared_limits_grow_with_those_of_one_process_and_do_not_shrink() -> None:
-    def shared(limit: int) -> tuple[int, int, int]:
-        config = Config(max_calls_per_process=limit, max_bytes_per_process=limit, max_unacknowledged_bytes=limit)
-        return config.max_calls_per_gateway, config.max_bytes_per_gateway, config.max_kept_bytes
-
-    assert shared(1) == (200_000, 1 << 30, 1 << 30)
-    assert shared(1 << 30) == (2 << 30, 4 << 30, 4 << 30)
+def test_the_shared_limit_grows_with_that_of_one_process_and_does_not_shrink() -> None:
+    assert Config(max_unacknowledged_bytes=1).max_kept_bytes == 1 << 30
+    assert Config(max_unacknowledged_bytes=1 << 30).max_kept_bytes == 4 << 30
 
 
 def test_a_page_of_the_log_fits_into_a_small_frame() -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from concoord_ray import handle
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.client import PATIENCE_S, FastPath
+from concoord_ray.client.fast_path import PATIENCE_S, FastConnection
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.handle import Handle
 from concoord_ray.net.connection import FrameParser, frame
@@ -26,6 +26,7 @@ from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.wire import encode
 from concoord_ray.rsm.command import Burst, Busy, Entry, Leading, MethodFlag, NotLeader, Outcome, Reply, ServiceMessage
+from tests.integration.waiting import until
 from tests.members import PATIENCE_S as TEST_PATIENCE_S
 from tests.members import Members, members
 from tests.rsm.log import calling
@@ -47,11 +48,11 @@ def no_collector() -> Iterator[None]:
     gc.enable()
 
 
-def fast_path(here: Members) -> FastPath:
+def fast_path(here: Members) -> FastConnection:
     """Make calls until there is a fast path, and return it."""
     counter = here.create(Counter).object_id
     until_s = time.monotonic() + TEST_PATIENCE_S
-    while (path := here.client._latest_fast_path()) is None:
+    while (path := here.client._fast_path.connection()) is None:
         assert time.monotonic() < until_s
         here.client.call(calling(counter, "getvalue"), readonly=True)
     return path
@@ -60,14 +61,14 @@ def fast_path(here: Members) -> FastPath:
 def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the number of each entry that the fast path answers."""
     seen: list[int] = []
-    exchange = FastPath.exchange
+    exchange = FastConnection.exchange
 
-    def counted(path: FastPath, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+    def counted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
         reply = exchange(path, entry, readonly=readonly)
         seen.append(entry.seq)
         return reply
 
-    monkeypatch.setattr(FastPath, "exchange", counted)
+    monkeypatch.setattr(FastConnection, "exchange", counted)
     return seen
 
 
@@ -90,15 +91,13 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     assert len(session.answers) < 5
 
 
-def test_the_next_call_acknowledges_a_grant(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.client.client.PATIENCE_S", 0.99)  # A late call would leave the fast path.
+def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
     fast_path(here)
     permits = here.create(Semaphore, 100).object_id
-    with loop_held(here):
-        for _ in range(20):
-            here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
-        (session,) = here.roles[Role.REPLICA, 0]._apply_thread._executor._sessions.values()
-        assert len(session.answers) < 5
+    for _ in range(20):
+        here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
+    (session,) = here.roles[Role.REPLICA, 0]._apply_thread._executor._sessions.values()
+    until(lambda: not session.answers)
 
 
 def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
@@ -107,8 +106,8 @@ def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
     """The interrupt comes when the result is taken, and the loop hears of it only after calls of two threads."""
 
     def interrupted(call: PendingCall) -> None:
-        call.result()
         patched.undo()
+        call.result()
         other = threading.Thread(target=here.client.call, args=(calling(counter, "increment"),))
         other.start()
         other.join(TEST_PATIENCE_S)
@@ -118,7 +117,7 @@ def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
     lock, counter = here.create(Lock).object_id, here.create(Counter).object_id
     with loop_held(here):
         with monkeypatch.context() as patched:
-            patched.setattr(here.client, "result", interrupted)
+            patched.setattr(PendingCall, "result", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
         here.client.call(calling(counter, "increment"))
@@ -189,7 +188,7 @@ def test_a_call_times_out_though_the_process_gets_signals_all_the_time(here: Mem
 def test_exchange_returns_busy_and_raises_if_the_replica_does_not_lead(answer: ServiceMessage) -> None:
     """A replica that has lost its leadership may have proposed the entry, which a later leader then executes."""
     here, there = socket.socketpair()
-    path = FastPath.__new__(FastPath)
+    path = FastConnection.__new__(FastConnection)
     path._sock, path._parser = here, FrameParser(1 << 20)
     with here, there:
         earlier = frame(encode(Leading())) + frame(encode(Busy(5, 6)))
@@ -203,7 +202,7 @@ def test_exchange_returns_busy_and_raises_if_the_replica_does_not_lead(answer: S
 
 def test_exchange_finds_its_reply_in_a_burst_with_late_ones() -> None:
     here, there = socket.socketpair()
-    path = FastPath.__new__(FastPath)
+    path = FastConnection.__new__(FastConnection)
     path._sock, path._parser = here, FrameParser(1 << 20)
     late, own = (Reply(5, seq, Outcome.PLAIN, b"") for seq in (6, 7))
     with here, there:
@@ -217,7 +216,7 @@ def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None
     counter = here.create(Counter).object_id
     here.stop(Role.ACCEPTOR, 0)
     until_s = time.monotonic() + TEST_PATIENCE_S
-    while here.client._caller.is_led_by(path.leader):
+    while here.client.caller.is_led_by(path.leader):
         assert time.monotonic() < until_s
         time.sleep(0.01)
     with pytest.raises(CallTimeout, match="no effect"):
@@ -226,14 +225,14 @@ def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None
 
 def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     counter, opened, may_open = here.create(Counter).object_id, [], threading.Event()
-    shake_hands = FastPath._shake_hands
+    shake_hands = FastConnection._shake_hands
 
-    def slowly(path: FastPath, handshake: ConnectorHandshake) -> None:
+    def slowly(path: FastConnection, handshake: ConnectorHandshake) -> None:
         opened.append(path)
         may_open.wait(TEST_PATIENCE_S)
         shake_hands(path, handshake)
 
-    monkeypatch.setattr(FastPath, "_shake_hands", slowly)
+    monkeypatch.setattr(FastConnection, "_shake_hands", slowly)
     for _ in range(50):
         here.client.call(calling(counter, "getvalue"), readonly=True)
     assert len(opened) == 1
@@ -282,15 +281,15 @@ def test_an_interrupted_release_frees_the_lock(here: Members, monkeypatch: pytes
 
 def interrupt(monkeypatch: pytest.MonkeyPatch, *, is_sent: bool) -> None:
     """Interrupt the next exchange, as Ctrl-C does: before it, or when its reply has come."""
-    exchange = FastPath.exchange
+    exchange = FastConnection.exchange
 
-    def interrupted(path: FastPath, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
-        monkeypatch.setattr(FastPath, "exchange", exchange)
+    def interrupted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+        monkeypatch.setattr(FastConnection, "exchange", exchange)
         if is_sent:
             exchange(path, entry, readonly=readonly)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(FastPath, "exchange", interrupted)
+    monkeypatch.setattr(FastConnection, "exchange", interrupted)
 
 
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")

@@ -16,8 +16,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.client import Client
+from concoord_ray.client.blocks import ContextManager
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, SessionExpired
 from concoord_ray.handle import Handle
 from concoord_ray.objects import Condition, Lock, Queue, RLock, Semaphore
@@ -169,9 +168,9 @@ def test_a_with_block_that_a_slow_signal_handler_interrupts_releases_its_lock(
 ) -> None:
     """Meanwhile the client says that its process has the lock, so that to cancel the call would not release it."""
 
-    def interrupted(client: Client, call: PendingCall) -> None:
-        monkeypatch.setattr(Client, "result", result)
-        result(client, call)
+    def interrupted(*arguments: Any) -> None:
+        monkeypatch.setattr(ContextManager, "_entered", entered)
+        entered(*arguments)
         ensemble.settle()
         raise KeyboardInterrupt
 
@@ -183,9 +182,9 @@ def test_a_with_block_that_a_slow_signal_handler_interrupts_releases_its_lock(
         with lock:
             pass
 
-    lock, result = ensemble.make(Lock), Client.result
+    lock, entered = ensemble.make(Lock), ContextManager._entered
     for use in (hold_in_thread, lambda: asyncio.run(hold())):
-        monkeypatch.setattr(Client, "result", interrupted)
+        monkeypatch.setattr(ContextManager, "_entered", interrupted)
         with pytest.raises(KeyboardInterrupt):
             use()
         ensemble.settle()

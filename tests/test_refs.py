@@ -3,70 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import gc
 import os
 import pickle
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, cast
 
 import pytest
 import ray
 
-from concoord_ray.client.calls import Admissions
-from concoord_ray.cluster import ray_private, refs
-from concoord_ray.cluster.refs import RefWatcher, _is_unseen
-from concoord_ray.config import Config
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.cluster import lifelines, ray_private
+from concoord_ray.cluster.refs import _is_unseen
 from concoord_ray.ensemble import delete
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.rsm.codec import encode_arguments
-from concoord_ray.rsm.command import Call, Entry, MethodFlag, ObjectInfo
+from concoord_ray.rsm.command import Call, MethodFlag, ObjectInfo
 from tests.integration.waiting import until
 from tests.local import LocalEnsemble, local_ensemble
-
-CALLS = 1500
-
-
-class Ended:
-    """Stands for ``client.Client``, and records acknowledged calls."""
-
-    class boot:  # noqa: N801
-        config = Config(quorum_timeout_s=5.0)
-
-    is_closed = False
-
-    def __init__(self) -> None:
-        self.travelling = Admissions(CALLS, 1 << 20, "this process")
-        self.acknowledged: list[int] = []
-
-    def acknowledge(self, entries: list[Entry]) -> None:
-        self.acknowledged += [entry.seq for entry in entries]
-
-
-def test_an_interrupt_while_waiting_for_room_loses_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(refs: Sequence[object], *, timeout: float, **_: Any) -> tuple[list[object], list[object]]:
-        if timeout > 0:
-            raise KeyboardInterrupt
-        return [], list(refs)
-
-    def ended(refs: Sequence[object], **_: Any) -> tuple[list[object], list[object]]:
-        return list(refs), []
-
-    monkeypatch.setattr("ray.wait", interrupted)
-    client: Any = Ended()
-    watcher = RefWatcher()
-    for seq in range(CALLS):
-        watcher.watch(object(), client, Entry(7, seq, (), b""), MethodFlag.PLAIN)
-    with pytest.raises(KeyboardInterrupt):
-        watcher.make_room(client, may_park=False)
-    monkeypatch.setattr("ray.wait", ended)
-    for _ in range(2):
-        watcher._await_some(0.0)
-    assert sorted(client.acknowledged) == list(range(CALLS))
-    assert client.travelling.is_empty
 
 
 def test_is_unseen_knows_each_error_of_a_cancelled_or_lost_call() -> None:
@@ -149,10 +106,10 @@ def test_dropping_a_call_withdraws_it_only_while_it_waits(monkeypatch: pytest.Mo
         if not is_granted:
             lock.acquire()
         acquiring = Call(lock.concoord_reference()[1], "acquire", "another", encode_arguments((), {}))
-        entry = ensemble.client.number(acquiring, False)
-        ensemble.arrive(entry)
+        call = PendingCall(acquiring, flags=MethodFlag.PARKS)
+        ensemble.client.begin(call)
         assert len(lock.inspect().waiting) == (not is_granted)
-        ensemble.client.drop(entry)
+        ensemble.client.on_loop(ensemble.client.caller.drop, call)
         until(lambda: not lock.inspect().waiting)
         assert lock.locked()
         lock.release()
@@ -200,7 +157,7 @@ def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
     assert objects(here) == []
     assert most < 250
     assert not here.executor._keepers
-    assert not here.client._kept
+    assert not here.client.finalizers
 
 
 def test_bound_methods_and_with_blocks_keep_their_object(here: LocalEnsemble) -> None:
@@ -261,9 +218,9 @@ def test_a_shared_object_is_deleted_with_its_last_handle_anywhere(
         told.append(dropped)
         return Token()
 
-    monkeypatch.setattr(refs, "counts_references", lambda: True)
-    monkeypatch.setattr(refs, "new_token", new_token)
-    monkeypatch.setattr(refs, "before_disconnect", lambda _: None)
+    monkeypatch.setattr(lifelines, "counts_references", lambda: True)
+    monkeypatch.setattr(lifelines, "new_token", new_token)
+    monkeypatch.setattr(lifelines, "before_disconnect", lambda _: None)
     counter = here.make(Counter)
     text = pickle.dumps(counter)
     del counter
@@ -290,7 +247,7 @@ def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemb
 
 
 def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.cluster.refs.attachments", lambda: [here])
+    monkeypatch.setattr("concoord_ray.cluster.lifelines.attachments", lambda: [here])
     lock = here.make(Lock)
     child = os.fork()
     if not child:
@@ -304,8 +261,6 @@ def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch
 def test_an_object_outlives_the_expired_session_of_its_process(here: LocalEnsemble) -> None:
     first, second = here.make(Counter), here.make(Counter)
     here.expire()
-    with contextlib.suppress(Exception):  # The loss of the session is told once.
-        first.increment()
     assert first.increment() == 1
     del first
     assert objects(here) == ["Counter"]

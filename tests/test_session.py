@@ -128,7 +128,7 @@ def test_requests_are_not_sent_again_to_a_leader_that_repeats_itself() -> None:
 
 
 def test_a_request_that_a_predecessor_sent_fails_with_outcome_unknown() -> None:
-    """A restarted gateway gets the calls of its predecessor."""
+    """The fast path hands over the calls that it could not finish."""
     one = requests(leader=None)
     one.submit(request(), 0.0, was_sent=True)
     one.tick(PATIENCE_S + 1)
@@ -457,23 +457,23 @@ def test_a_request_that_is_submitted_again_may_have_run() -> None:
     one.disconnected(0, 0.0)
     one.submit(request(1), 0.0)
     assert one.may_have_run(5, 1)
-    assert not one.take_back(5, 1)
 
 
 def test_only_requests_that_no_leader_took_can_be_taken_back() -> None:
     one = requests(leader=None)
     one.submit(request(1), 0.0)
     one.submit(request(2), 0.0, was_sent=True)
-    assert one.take_back(5, 1)
-    assert not one.take_back(5, 2)
-    assert not one.take_back(5, 9)
+    assert not one.may_have_run(5, 1)
+    one.forget(5, 1)
+    assert one.may_have_run(5, 2)
     one.receive(0, Leading(), 0.0)
     assert seqs(sent(one)) == [2]
     one.submit(request(3), 0.0)
-    assert not one.take_back(5, 3)
+    assert one.may_have_run(5, 3)
     assert seqs(sent(one)) == [3]
     one.receive(0, Busy(5, 3), 0.0)
-    assert one.take_back(5, 3)
+    assert not one.may_have_run(5, 3)
+    one.forget(5, 3)
     one.tick(1.0)
     assert sent(one) == []
 

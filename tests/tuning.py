@@ -11,8 +11,6 @@ class TunedConfig(Config, frozen=True, kw_only=True):
     """The fixed and derived limits as fields. They are lost where a ``Config`` is decoded."""
 
     retransmit_interval_s: float = _DEFAULTS.retransmit_interval_s
-    max_calls_per_gateway: int = _DEFAULTS.max_calls_per_gateway
-    max_bytes_per_gateway: int = _DEFAULTS.max_bytes_per_gateway
     max_queued_bytes: int = _DEFAULTS.max_queued_bytes  # type: ignore[misc]
     max_slots_in_flight: int = _DEFAULTS.max_slots_in_flight  # type: ignore[misc]
     catch_up_page_bytes: int = _DEFAULTS.catch_up_page_bytes

@@ -394,10 +394,12 @@ class Caller(LeaderClient):
         command = SetLease(int(self._lease_s() * 1e9))
         if self._session is not None:  # A longer lease counts only once the log has it.
             self._session.lease_s = min(self._session.lease_s, self._lease_s())
-        if call is None:
-            self._send_own(command, self.session_id)
-        else:
+        if call is not None:
             call.command = command
+            self.begin(call)
+        elif self._session is not None:
+            call = PendingCall(command, flags=GIVES_BACK)
+            call.ending = NO_RESULT  # Nobody waits for it.
             self.begin(call)
 
     def _lease_s(self) -> float:

@@ -349,7 +349,7 @@ class GatewayActor(RoleActor):
     """The Ray actor around a gateway."""
 
     async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]
-        await super().__init__(boot)  # type: ignore[misc, func-returns-value]
+        await super().__init__(boot)
         self._context = ray.get_runtime_context()
         self._retiring = asyncio.get_running_loop().create_task(self._retire())
 

@@ -207,7 +207,7 @@ class Record:
 
 
 def test_calls_by_remote_are_executed_in_the_order_in_which_they_were_made() -> None:
-    """Some go to the leader directly, others through the gateway."""
+    """The driver resolves some of the refs, and the gateway the others."""
     record: Any = concoord.replicated(Record).remote()
     for number in range(0, 60, 3):
         record.note.remote(number, bytes(200_000))

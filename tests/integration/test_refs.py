@@ -14,6 +14,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from tests.integration.drivers import Drivers
 from tests.integration.samples import Journal, Tally
 from tests.integration.waiting import until
 
@@ -177,6 +178,36 @@ def test_a_waiting_call_whose_ref_was_dropped_leaves_the_queue() -> None:
     assert not lock.locked()
     queue.put("an item")
     assert queue.get(timeout=30) == "an item"
+
+
+def test_finalizers_may_release_during_remote_calls_and_dropped_refs_print_nothing(drivers: Drivers) -> None:
+    driver = drivers.start(
+        """
+        import gc
+        permits, counter = concoord.Semaphore.remote(0), concoord.Counter.remote()
+        ray.wait([permits.acquire.remote()], timeout=0.15)
+        while permits.inspect().waiting:
+            pass
+
+        class Resource:
+            def __init__(self):
+                self.itself = self
+            def __del__(self):
+                permits.release()
+
+        gc.freeze()
+        for n in range(300):
+            gc.set_threshold(1 + n % 40, 1, 1)
+            Resource()
+            last = counter.increment.remote()
+        gc.collect()
+        print(ray.get(last), permits.acquire(n=300), permits.value())
+        """
+    )
+    assert driver.line() == "300 True 0"
+    driver.finish()
+    assert "Unhandled error" not in driver.stderr()
+    assert "Exception ignored" not in driver.stderr()
 
 
 def test_a_grant_that_was_ready_before_its_ref_was_dropped_is_kept() -> None:

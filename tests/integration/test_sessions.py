@@ -125,6 +125,7 @@ def test_after_an_expired_session_the_next_call_opens_another(name: str, drivers
         """
 import time
 counter = concoord.get("counter", ensemble=name)
+concoord.get("lock", ensemble=name).acquire()
 print(counter.increment(), flush=True)
 while True:
     try:
@@ -178,6 +179,23 @@ def test_a_live_process_keeps_its_lease_through_leader_changes_and_while_it_hold
         until(lambda pid=leader.pid: all(r.alive and r.pid != pid for r in concoord.status(name).replicas))  # type: ignore[misc]
     assert holder.line() == "released"
     holder.finish()
+
+
+def test_a_process_may_hold_the_gil_for_long_if_it_holds_nothing_or_has_a_lease(name: str, drivers: Drivers) -> None:
+    source = """
+    import contextlib, ctypes
+    semaphore, lock = (concoord.get(each, ensemble=name) for each in ("semaphore", "lock"))
+    with contextlib.ExitStack() as stack:
+        if holds:
+            stack.enter_context(semaphore)
+            stack.enter_context(concoord.lease(600, ensemble=name))
+        ctypes.PyDLL(None).usleep(int(silent_s * 1e6))
+    with lock:
+        print("unharmed")
+    """
+    for driver in [drivers.start(source, name=name, holds=holds, silent_s=1.4 * TTL_S) for holds in (False, True)]:
+        assert driver.line() == "unharmed"
+        driver.finish()
 
 
 HOLD_AND_AWAIT_LOSS = """

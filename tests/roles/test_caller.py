@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 import time
@@ -10,10 +9,8 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client import caller as caller_module
 from concoord_ray.client.caller import IDLE_LOOKS, Caller
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.client import Client
 from concoord_ray.errors import (
     CallCancelled,
     CallTimeout,
@@ -23,8 +20,9 @@ from concoord_ray.errors import (
     QuorumLost,
     SessionExpired,
 )
+from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles.wire import LeaseOver, Watch, WireMessage
+from concoord_ray.roles.wire import Serving, Watch, WireMessage
 from concoord_ray.rsm.command import (
     Busy,
     Call,
@@ -32,7 +30,6 @@ from concoord_ray.rsm.command import (
     CloseSession,
     Command,
     EndTask,
-    Entry,
     Leading,
     Lookup,
     MethodFlag,
@@ -65,7 +62,7 @@ class Process:
         )
         self.caller.connected(LEADER)
         self.receive(Leading())
-        self.caller.open_session(None)
+        self.caller.open_session()
         self.caller.perform()
         self.open(SESSION)
 
@@ -124,7 +121,7 @@ def process(sent: Sent) -> Process:
 
 def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Process) -> None:
     process.running.add("t")
-    process.caller.used_by_task("t")
+    process.caller.tasks["t"] = 0
     process.look(10)
     process.running.clear()
     process.look(IDLE_LOOKS - 1)
@@ -143,33 +140,13 @@ def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Proce
 def test_the_end_of_a_task_does_not_end_another(process: Process) -> None:
     process.running.add("second")
     for task in ("first", "second"):
-        process.caller.used_by_task(task)
+        process.caller.tasks[task] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("first"))]
 
 
-def test_unanswered_gateway_calls_of_a_task_are_sent_before_its_end(process: Process) -> None:
-    """The gateway may be slow or dead. An acquire that came after the task's end would hold its lock for ever."""
-    process.caller.used_by_task("t")
-    left = process.caller.number(acquire("1@t"), False, "t")
-    known = process.caller.number(acquire("1@t"), False, "t")
-    other = process.caller.number(acquire("1@u"), False, "u")
-    assert left is not None
-    assert known is not None
-    assert other is not None
-    process.caller.acknowledge([known])
-    process.look(10)
-    sent = process.commands()
-    assert sent == [(left.seq, acquire("1@t")), (4, EndTask("t"))]
-    process.answer(left.seq, True)  # The gateway's caller, which gets the reply too, acknowledges it.
-    process.answer(4)
-    process.caller.acknowledge([left])
-    process.look(10)
-    assert process.commands() == []
-
-
 def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    process.caller.used_by_task("t")
+    process.caller.tasks["t"] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("t"))]
     process.receive(NotLeader(None, True))
@@ -177,7 +154,7 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     process.caller.tick(late_s)
     process.receive(Leading())
-    assert process.commands() == [(2, EndTask("t"))]
+    assert process.commands() == [(1, EndTask("t"))]
 
 
 # The lease.
@@ -185,33 +162,55 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
 
 def test_an_expired_lease_ends_the_calls_that_await_its_loss(process: Process) -> None:
     lost, acquiring = process.begin(awaits_loss=True), process.begin()
-    process.caller.connected(GATEWAY)
-    process.taken()
     ttl_s = process.caller.node.boot.config.session_ttl_s
     process.caller.tick(time.monotonic() + ttl_s - 1)
     assert lost.ending is None
     process.caller.tick(time.monotonic() + ttl_s + 1)
     assert lost.result() is True
     assert acquiring.ending is None
-    assert [message for to, message in process.taken() if to == GATEWAY] == [LeaseOver(SESSION)]
-    process.caller.tick(time.monotonic() + ttl_s + 2)
-    assert [message for to, message in process.taken() if to == GATEWAY] == []
+
+
+def expired(seq: int, *, was_idle: bool) -> Reply:
+    return Reply(SESSION, seq, Outcome.REFUSED, encode_message(Refusal("SessionExpired", "it ended", was_idle)))
+
+
+def test_calls_move_in_order_from_an_idle_session_that_expired_to_a_new_one(process: Process) -> None:
+    calls = [process.begin(owner="a"), process.begin(owner="b")]
+    process.taken()
+    process.receive(expired(1, was_idle=True))
+    calls.append(process.begin(owner="c"))
+    process.receive(expired(2, was_idle=True))
+    process.open(SESSION + 1)
+    assert process.commands()[1:] == [(1, acquire("a")), (2, acquire("b")), (3, acquire("c"))]
+    assert [call.ending for call in calls] == [None] * 3
+
+
+def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Process) -> None:
+    process.caller.cancel(process.begin())
+    process.receive(expired(2, was_idle=False))
+    with pytest.raises(SessionExpired, match="not sent"):
+        process.begin().result()
+    assert process.begin().ending is None
 
 
 # Gateways that watch this process.
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="there is no /proc to tell a process by")
-def test_each_connected_gateway_is_asked_to_watch_this_process(process: Process) -> None:
+def test_each_connected_gateway_is_asked_to_watch_this_process(
+    process: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process.caller.node.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
+
     def told() -> list[tuple[int, int]]:
         watches = [message for to, message in process.taken() if to == GATEWAY]
         assert all(isinstance(each, Watch) for each in watches)
         return [(each.session, each.pid) for each in watches if isinstance(each, Watch)]
 
-    process.caller.connected(GATEWAY)
+    process.caller.receive(GATEWAY, [Serving()])
     assert told() == [(SESSION, os.getpid())]
     process.caller.disconnected(GATEWAY)
-    process.caller.connected(GATEWAY)
+    process.caller.receive(GATEWAY, [Serving()])
     assert told() == [(SESSION, os.getpid())]
 
 
@@ -258,7 +257,7 @@ def test_a_grant_that_its_cancelled_caller_did_not_take_is_released(process: Pro
 
 def test_replies_that_grant_nothing_are_acknowledged_at_once(process: Process) -> None:
     process.begin()
-    process.receive(Reply(SESSION, 1, Outcome.REFUSED, encode_message(Refusal("Overloaded", "no more can wait"))))
+    process.receive(Reply(SESSION, 1, Outcome.REFUSED, encode_message(Refusal("NoSuchObject", "it was deleted"))))
     assert process.acks() == ((1, 1),)
     plain = PendingCall(acquire("1"), readonly=False)
     process.caller.begin(plain)
@@ -335,7 +334,8 @@ def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Proce
 
 
 def test_a_timed_out_call_that_no_leader_took_ends_at_once(process: Process) -> None:
-    process.caller.acknowledge([Entry(SESSION, 9, (), b"")])
+    assert process.caller._session is not None
+    process.caller._session.acknowledge(9, time.monotonic())
     process.receive(NotLeader(None, False))
     call = process.begin()
     process.caller.time_out(call)
@@ -343,50 +343,9 @@ def test_a_timed_out_call_that_no_leader_took_ends_at_once(process: Process) -> 
         call.result()
     process.taken()
     process.receive(Leading())
-    assert process.commands() == [(2, Cancel(1))]
+    assert process.commands() == []
     process.look()
-    assert process.acks() == ((9, 9),)  # The withdrawn call was to carry it.
-
-
-def test_a_gateway_call_is_not_acknowledged_before_its_caller_has_ended_it(process: Process) -> None:
-    """Its ref may raise OutcomeUnknown although the withdrawal has found a grant."""
-
-    async def timed_out() -> Entry:
-        entry = process.caller.number(acquire("1"), False)
-        assert entry is not None
-        process.caller.time_out_entry((entry, 0.01))
-        await asyncio.sleep(0.1)
-        return entry
-
-    entry = asyncio.run(timed_out())
-    assert process.commands() == [(2, Cancel(1, timed_out=True))]
-    process.answer(2, 2)
-    assert process.acks() == ((2, 2),)
-    process.caller.cancel_entry(entry)
-    process.caller.perform()
-    assert process.commands() == [(4, Cancel(1))]
-    process.answer(4, 1)
-    assert process.acks() == ((1, 1), (4, 4))
-
-
-def test_a_release_that_failed_at_the_gateway_is_sent_to_the_leader(
-    process: Process, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It is sent after a pause, since earlier calls may still be on their way to the gateway."""
-    monkeypatch.setattr(caller_module, "ORDER_WAIT_S", 0.05)
-    entry = process.caller.number(acquire("1"), False)
-    assert entry is not None
-
-    async def finish() -> None:
-        process.caller.finish_entry(entry)
-        process.caller.finish_entry(entry)
-        assert process.commands() == []
-        await asyncio.sleep(0.2)
-
-    asyncio.run(finish())
-    assert process.commands() == [(1, acquire("1"))]
-    process.answer(1)
-    assert process.acks() == ((1, 1),)
+    assert process.acks() == ((1, 1), (9, 9))  # The withdrawn call was to carry it.
 
 
 def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
@@ -464,14 +423,6 @@ def test_a_call_that_cannot_be_encoded_fails_once_the_session_is_open(sent: Sent
     assert following.entry is not None
 
 
-def closed(process: Process) -> None:
-    """End the process's client."""
-    client = Client(boot(Role.CLIENT), NoDiscovery(), "a test")
-    client._caller = process.caller
-    client._abandon()
-    client._loop.close()
-
-
 @pytest.mark.parametrize("is_leaderless", [False, True])
 def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, is_leaderless: bool) -> None:
     """As when another thread calls concoord.shutdown() or ray.shutdown()."""
@@ -480,7 +431,7 @@ def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, 
     if is_leaderless:
         process.caller.disconnected(LEADER)
     second = process.begin()
-    closed(process)
+    process.caller.abandon()
     with pytest.raises(OutcomeUnknown):
         first.result()
     with pytest.raises(SessionExpired if is_leaderless else OutcomeUnknown):
@@ -492,6 +443,6 @@ def test_closing_a_client_fails_reads_with_session_expired(sent: Sent) -> None:
     call = PendingCall(acquire("1"), readonly=True)
     process.caller.begin(call)
     process.caller.perform()
-    closed(process)
+    process.caller.abandon()
     with pytest.raises(SessionExpired):
         call.result()

@@ -185,13 +185,13 @@ def test_a_failed_step_of_a_client_ends_its_pending_calls(sent: Sent) -> None:
         raise Bug("in a step")
 
     client = Client(boot(Role.CLIENT), NoDiscovery(), "a test")
-    caller: Any = client._caller
+    caller: Any = client.caller
     caller.connected(LEADER)
     caller.receive(LEADER, [Leading()])
     call = PendingCall(Cancel(1), readonly=False)
-    client._inbox.extend([(caller.begin, call), (fail, None)])
+    client._inbox.extend([(caller.begin, (call,)), (fail, (None,))])
     client._drain()
-    with pytest.raises(OutcomeUnknown, match="failed by itself"):
+    with pytest.raises(OutcomeUnknown, match="internal error"):
         call.result()
     client._loop.close()
 

@@ -1,296 +1,119 @@
-"""Errors of calls at a gateway: without a leader, at the ensemble's end, after a restart of the gateway."""
+"""The gateway as a mailbox: results meet their tasks, orphans are given up, and an unused gateway retires."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+import time
 from typing import Any
 
+import msgspec
 import pytest
 
 from concoord_ray.client import gateway as gateway_module
-from concoord_ray.client.calls import EncodedError
-from concoord_ray.client.gateway import GatewayCall, GatewayRole
-from concoord_ray.errors import CallTimeout, NoSuchObject, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.gateway import GatewayRole
+from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import HostInfo
-from concoord_ray.rsm.command import (
-    Call,
-    Entry,
-    Leading,
-    NotLeader,
-    Outcome,
-    Refusal,
-    Reply,
-    encode_message,
-    encode_plain,
-)
-from tests.roles.conftest import LEADER, NoDiscovery, Sent, boot
+from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, gateway_index
+from concoord_ray.roles.wire import Claim, Post, Result, Serving, ShuttingDown
+from concoord_ray.rsm.command import PLAIN, MethodFlag, encode_plain
+from tests.roles.conftest import GATEWAY, LEADER, NoDiscovery, Sent, boot
+from tests.roles.test_caller import Process, acquire
 
 pytestmark = pytest.mark.usefixtures("sent")
 
 PATIENCE_S = 10.0
-FIRST_MOMENTS_S = 0.4
+LONG_S = 1000.0
+CLIENT, OTHER = Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)
+FIVE = Result(PLAIN, encode_plain(5))
 
 
-@pytest.fixture(autouse=True)
-def in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let calls wait long for earlier ones, so that they stay in order on a slow machine."""
-    monkeypatch.setattr(gateway_module, "ORDER_WAIT_S", 30.0)
-
-
-def gateway(*, is_restarted: bool = False, leader: bool = True, **settings: Any) -> GatewayRole:
-    config = {
-        "session_ttl_s": FIRST_MOMENTS_S,
-        "quorum_timeout_s": 0.1,
-        "withdrawal_grace_s": 0.2,
-        **settings,
-    }
-    made = GatewayRole(
-        boot(Role.GATEWAY, **config), HostInfo("127.0.0.1", "node", 1, is_restarted=is_restarted), NoDiscovery()
-    )
-    if leader:
-        made.connected(LEADER)
-        made.receive(LEADER, [Leading()])
+def gateway(*clients: Member, meant_for: str = "here") -> GatewayRole:
+    about = msgspec.structs.replace(boot(Role.GATEWAY), index=gateway_index(meant_for))
+    made = GatewayRole(about, HostInfo("127.0.0.1", "here", 1), NoDiscovery())
+    for client in clients:
+        made.connected(client)
     return made
 
 
-def gateway_call(
-    seq: int,
-    *,
-    order: int | None = None,
-    readonly: bool = False,
-    awaits_loss: bool = False,
-    may_park: bool = False,
-    timeout_s: float | None = None,
-    gives_back: bool = False,
-) -> GatewayCall:
-    entry = Entry(7, seq, (), encode_message(Call(1, "acquire", "1", b"")))
-    return GatewayCall(
-        entry,
-        readonly=readonly,
-        order=order,
-        awaits_loss=awaits_loss,
-        may_park=may_park,
-        timeout_s=timeout_s,
-        gives_back=gives_back,
-    )
-
-
-async def called(where: GatewayRole, *parcels: GatewayCall) -> list[asyncio.Task[Any]]:
-    calls = [asyncio.create_task(where.call(each, ())) for each in parcels]
+async def collecting(where: GatewayRole, key: str) -> asyncio.Task[Any]:
+    task = asyncio.create_task(where.collect(key))
     await asyncio.sleep(0)
-    return calls
+    return task
 
 
-async def endings(calls: list[asyncio.Task[Any]]) -> list[object]:
-    """Return the results of the calls, and the types of their errors."""
-    ended = await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), PATIENCE_S)
-    return [type(each) if isinstance(each, BaseException) else each for each in ended]
+def test_a_result_reaches_early_late_and_repeated_tasks_until_its_ref_has_resolved() -> None:
+    async def main() -> None:
+        one = gateway(CLIENT)
+        early = await collecting(one, "a")
+        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+        assert [await early, await one.collect("b"), await one.collect("a")] == [5, 5, 5]
+        one.receive(CLIENT, [Claim([], ["a", "b"])])
+        assert not one._mailboxes
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
-async def leaderless(where: GatewayRole) -> None:
-    """Leave the gateway without a leader until it gives up."""
-    where.receive(LEADER, [NotLeader(None, has_quorum=False)])
-    for _ in range(3):
-        await asyncio.sleep(0.1)
-        where.tick(asyncio.get_running_loop().time())
+def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
+    async def main() -> None:
+        one = gateway(CLIENT, OTHER)
+        claimed, unclaimed, orphan = [await collecting(one, key) for key in "abc"]
+        one.receive(CLIENT, [Claim(["a"], [])])
+        one.receive(OTHER, [Claim(["c"], [])])
+        one.disconnected(OTHER)
+        one.tick(time.monotonic() + LONG_S)
+        with pytest.raises(OutcomeUnknown):
+            await orphan
+        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+        assert [await claimed, await unclaimed] == [5, 5]
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
-def run(test: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(test)
+def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        one = gateway(CLIENT)
+        waiting = await collecting(one, "a")
+        await one.leave()
+        assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
+        with pytest.raises(OutcomeUnknown):
+            await waiting
+
+    monkeypatch.setattr(gateway_module, "CLOSE_TIMEOUT_S", 0.01)
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
-def test_the_end_of_the_ensemble_ends_each_call_with_its_known_outcome() -> None:
-    async def test() -> None:
-        one = gateway()
-        out_of_order = gateway_call(9, order=5)
-        calls = await called(
-            one,
-            gateway_call(1),
-            gateway_call(2, may_park=True),
-            gateway_call(3, awaits_loss=True),
-            gateway_call(-1, readonly=True),
-            out_of_order,
-        )
-        await asyncio.wait_for(one.leave(), PATIENCE_S)
-        assert all(call.done() for call in calls)
-        assert await endings(calls) == [OutcomeUnknown, OutcomeUnknown, True, NoSuchObject, NoSuchObject]
-        assert await endings(await called(one, gateway_call(10), gateway_call(-2, readonly=True))) == [NoSuchObject] * 2
-        with pytest.raises(NoSuchObject, match=r"concoord\.get"):
-            await one.call(gateway_call(11), ())
-
-    run(test())
+@pytest.mark.parametrize(
+    ("replica_on", "meant_for", "retires"), [("there", "here", True), ("here", "here", False), ("here", "there", True)]
+)
+def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
+    sent: Sent, monkeypatch: pytest.MonkeyPatch, replica_on: str, meant_for: str, retires: bool
+) -> None:
+    one = gateway(CLIENT, meant_for=meant_for)
+    monkeypatch.setattr(one.node, "aim", lambda *_: None)
+    one.node.learn(LEADER, Directory((MemberReport(LEADER, Address("127.0.0.1", 1), replica_on, 1),)))
+    one.tick(time.monotonic() + LONG_S)
+    assert not one.has_retired.is_set()
+    one.disconnected(CLIENT)
+    one.tick(time.monotonic() + 2 * LONG_S)
+    one.connected(OTHER)
+    assert one.has_retired.is_set() is retires
+    assert ((OTHER, Serving()) not in sent) is retires
 
 
-def test_calls_that_no_leader_got_fail_with_no_such_object() -> None:
-    async def test() -> None:
-        one = gateway(leader=False)
-        calls = await called(one, gateway_call(1), gateway_call(2, order=0))
-        await asyncio.wait_for(one.leave(), PATIENCE_S)
-        assert await endings(calls) == [NoSuchObject] * 2
+def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(sent: Sent) -> None:
+    def posts_to_new_gateway() -> list[Post]:
+        process.caller.disconnected(GATEWAY)
+        process.caller.receive(GATEWAY, [Serving()])
+        return [message for _, message in process.taken() if isinstance(message, Post)]
 
-    run(test())
-
-
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_calls_at_a_restarted_gateway_have_an_unknown_outcome(is_restarted: bool) -> None:
-    """Ray repeats the calls of a gateway that has died, and the restarted one knows nothing of them."""
-
-    async def test() -> None:
-        one = gateway(is_restarted=is_restarted, leader=False)
-        calls = await called(one, gateway_call(1), gateway_call(-1, readonly=True))
-        await leaderless(one)
-        assert await endings(calls) == [OutcomeUnknown if is_restarted else QuorumLost, QuorumLost]
-        calls = await called(one, gateway_call(2), gateway_call(-2, readonly=True))
-        await asyncio.wait_for(one.leave(), PATIENCE_S)
-        late = await called(one, gateway_call(3), gateway_call(-3, readonly=True))
-        assert await endings([*calls, *late]) == [OutcomeUnknown if is_restarted else NoSuchObject, NoSuchObject] * 2
-
-    run(test())
-
-
-def test_later_calls_at_a_restarted_gateway_fail_with_quorum_lost() -> None:
-    async def test() -> None:
-        one = gateway(is_restarted=True, leader=False)
-        await asyncio.sleep(FIRST_MOMENTS_S)
-        calls = await called(one, gateway_call(1))
-        await leaderless(one)
-        assert await endings(calls) == [QuorumLost]
-
-    run(test())
-
-
-def test_an_answered_call_is_no_longer_marked_as_repeated(sent: Sent) -> None:
-    async def test() -> None:
-        one = gateway(is_restarted=True)
-        calls = await called(one, gateway_call(1))
-        one.receive(LEADER, [Reply(7, 1, Outcome.PLAIN, encode_plain(True))])
-        assert await endings(calls) == [True]
-        assert one._repeated == set()
-
-    run(test())
-
-
-@pytest.mark.parametrize("was_answered", [False, True])
-def test_a_call_that_ray_repeats_has_an_unknown_outcome(was_answered: bool) -> None:
-    """As when the reply is lost on its way to the caller, and then the leader."""
-
-    async def test() -> None:
-        one = gateway()
-        first = await called(one, gateway_call(1, timeout_s=0.1))
-        if was_answered:
-            one.receive(LEADER, [Reply(7, 1, Outcome.PLAIN, encode_plain(True))])
-            assert await endings(first) == [True]
-        one.disconnected(LEADER)
-        again = await called(one, gateway_call(1, timeout_s=0.1), gateway_call(-1, readonly=True, timeout_s=0.1))
-        assert await endings(again) == [OutcomeUnknown, CallTimeout]
-        assert one._repeated == set()
-        unsent = await called(one, gateway_call(2, timeout_s=0.1))
-        assert await endings(unsent) == [CallTimeout]
-        again = await called(one, gateway_call(1))
-        await asyncio.wait_for(one.leave(), PATIENCE_S)
-        late = await called(one, gateway_call(1), gateway_call(3))
-        assert await endings([*again, *late]) == [OutcomeUnknown, OutcomeUnknown, NoSuchObject]
-
-    run(test())
-
-
-def test_a_full_gateway_accepts_repeated_calls_and_refuses_new_ones() -> None:
-    async def test() -> None:
-        one = gateway(max_calls_per_gateway=1)
-        await asyncio.sleep(FIRST_MOMENTS_S)
-        first = await called(one, gateway_call(1))
-        one.receive(LEADER, [Reply(7, 1, Outcome.PLAIN, encode_plain(True))])
-        assert await endings(first) == [True]
-        other = await called(one, gateway_call(2))
-        again = await called(one, gateway_call(1), gateway_call(3))
-        one.receive(LEADER, [Reply(7, seq, Outcome.PLAIN, encode_plain(True)) for seq in (1, 2)])
-        assert await endings([*other, *again]) == [True, True, Overloaded]
-
-    run(test())
-
-
-def test_a_gateway_remembers_a_limited_number_of_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_module, "_REMEMBERED_CALLS", 10)
-
-    async def test() -> None:
-        one = gateway()
-        for seq in range(1, 30):
-            calls = await called(one, gateway_call(seq))
-            one.receive(LEADER, [Reply(7, seq, Outcome.PLAIN, encode_plain(True))])
-            await endings(calls)
-        assert [seq for _, seq in one._came] == list(range(20, 30))
-
-    run(test())
-
-
-def test_every_call_ends_after_its_timeout() -> None:
-    """Unsent calls and reads end at once; others when their withdrawal is confirmed, or soon after."""
-
-    async def test() -> None:
-        one = gateway(leader=False)
-        unsent = await called(one, gateway_call(1, timeout_s=0.1), gateway_call(-1, readonly=True, timeout_s=0.1))
-        assert await endings(unsent) == [CallTimeout] * 2
-        assert one.requests.unanswered == 0
-        one = gateway()
-        sent = await called(
-            one,
-            gateway_call(1, timeout_s=0.1),
-            gateway_call(2, timeout_s=0.1),
-            gateway_call(3, timeout_s=0.1, order=9),  # Held back for those before it.
-            gateway_call(-1, readonly=True, timeout_s=0.1),
-            gateway_call(4, timeout_s=0.1),
-        )
-        one.receive(LEADER, [Reply(7, 2, Outcome.PLAIN, encode_plain(True))])
-        await asyncio.sleep(0.2)
-        refusal = encode_message(Refusal("CallTimeout", "withdrawn"))
-        one.receive(LEADER, [Reply(7, 4, Outcome.REFUSED, refusal)])
-        assert await endings(sent) == [OutcomeUnknown, True, OutcomeUnknown, CallTimeout, EncodedError]
-        assert one.requests.unanswered == 0
-
-    run(test())
-
-
-def test_a_timeout_at_a_restarted_gateway_has_an_unknown_outcome() -> None:
-    async def test() -> None:
-        one = gateway(is_restarted=True, leader=False)
-        assert await endings(await called(one, gateway_call(1, timeout_s=0.1))) == [OutcomeUnknown]
-
-    run(test())
-
-
-def test_a_gateway_is_alone_once_the_last_client_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test() -> None:
-        one = gateway()
-        members = [Member(Role.REPLICA, 0, 1), Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)]
-        monkeypatch.setattr(one.node.links, "members", lambda: members)
-        alone = asyncio.create_task(one.alone())
-        for _ in range(2):
-            await asyncio.sleep(0.1)
-            assert not alone.done()
-            members.pop()
-        await asyncio.wait_for(alone, PATIENCE_S)
-
-    run(test())
-
-
-def test_the_error_of_a_failed_release_warns_against_a_retry() -> None:
-    """The caller's process sends the release itself."""
-
-    async def test() -> None:
-        one = gateway(max_calls_per_gateway=1)
-        await asyncio.sleep(2 * FIRST_MOMENTS_S)
-        calls = await called(
-            one,
-            gateway_call(1),
-            gateway_call(2, gives_back=True),  # There is always room for it.
-            gateway_call(3, gives_back=True, timeout_s=0.01),
-        )
-        (late,) = await asyncio.wait_for(asyncio.gather(calls[2], return_exceptions=True), PATIENCE_S)
-        await leaderless(one)
-        for error in (late, *await asyncio.gather(calls[1], return_exceptions=True)):
-            assert isinstance(error, OutcomeUnknown)
-            assert "Do not repeat it" in str(error)
-
-    run(test())
+    process, call = Process(sent), PendingCall(acquire("1"), flags=MethodFlag.PARKS)
+    process.caller.gateway.add("a", call)
+    process.caller.begin(call)
+    process.answer(1, 5)
+    assert posts_to_new_gateway() == posts_to_new_gateway() == [Post("a", FIVE)]
+    process.caller.gateway.resolved.append("a")
+    process.look()
+    assert (GATEWAY, Claim([], ["a"])) in process.taken()
+    assert posts_to_new_gateway() == []

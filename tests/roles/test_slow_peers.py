@@ -8,15 +8,12 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.gateway import GatewayCall, GatewayRole
-from concoord_ray.errors import Overloaded
+from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
-from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.node import PeerSender
 from concoord_ray.roles.replica import Replies
 from concoord_ray.roles.wire import decode
 from concoord_ray.rsm.command import (
-    Call,
     Entry,
     Kept,
     Leading,
@@ -24,8 +21,6 @@ from concoord_ray.rsm.command import (
     Reply,
     Request,
     ServiceMessage,
-    encode_message,
-    encode_plain,
 )
 from tests.roles.conftest import LEADER, NoDiscovery, Sent, boot
 
@@ -228,71 +223,38 @@ def test_heartbeats_and_pings_are_urgent_and_values_are_not() -> None:
     assert links.urgent == [False, True, True, False]
 
 
-# A gateway.
-
-
-def gateway_call(seq: int, *, may_park: bool = False) -> GatewayCall:
-    command = encode_message(Call(1, "acquire", "1", b""))
-    return GatewayCall(Entry(7, seq, (), command), readonly=False, order=seq, may_park=may_park)
-
-
-def test_a_full_gateway_refuses_calls_that_may_wait_and_accepts_others(sent: Sent) -> None:
-    async def main() -> None:
-        gateway = GatewayRole(
-            boot(Role.GATEWAY, max_calls_per_gateway=2, session_ttl_s=0.4),
-            HostInfo("127.0.0.1", "node", 1),
-            NoDiscovery(),
-        )
-        gateway.connected(LEADER)
-        gateway.receive(LEADER, [Leading()])
-        await asyncio.sleep(0.5)  # In its first moments it refuses nothing, since Ray repeats pending calls.
-        parked = [asyncio.create_task(gateway.call(gateway_call(seq, may_park=True), ())) for seq in (0, 1)]
-        await asyncio.sleep(0)
-        with pytest.raises(Overloaded, match="gateway"):
-            await gateway.call(gateway_call(2, may_park=True), ())
-        release = asyncio.create_task(gateway.call(gateway_call(3), ()))
-        await asyncio.sleep(0)
-        # The release does not wait for the refused call before it.
-        assert [message.entry.seq for _, message in sent if isinstance(message, Request)] == [0, 1, 3]
-        gateway.receive(LEADER, [Reply(7, seq, Outcome.PLAIN, encode_plain(True)) for seq in (3, 0, 1)])
-        assert await asyncio.gather(release, *parked) == [True] * 3
-        again = asyncio.create_task(gateway.call(gateway_call(4, may_park=True), ()))
-        await asyncio.sleep(0)
-        again.cancel()
-
-    asyncio.run(main())
-
-
 # Requests to the leader.
 
 
 def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        gateway = GatewayRole(boot(Role.GATEWAY), HostInfo("127.0.0.1", "node", 1), NoDiscovery())
+        client = LeaderClient(boot(Role.CLIENT), None, NoDiscovery())
+
+        def submit(*seqs: int) -> None:
+            for seq in seqs:
+                client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
+            client.perform()
+
         links = FakeLinks()
-        monkeypatch.setattr(gateway.node.links, "has_room", links.has_room)
-        monkeypatch.setattr(gateway.node.links, "when_room", links.when_room)
-        gateway.connected(LEADER)
-        gateway.receive(LEADER, [Leading()])
+        monkeypatch.setattr(client.node.links, "has_room", links.has_room)
+        monkeypatch.setattr(client.node.links, "when_room", links.when_room)
+        client.connected(LEADER)
+        client.receive(LEADER, [Leading()])
         links.crowded.add(LEADER)
-        calls = [asyncio.create_task(gateway.call(gateway_call(seq), ())) for seq in range(3)]
-        await asyncio.sleep(0)
+        submit(0, 1, 2)
         assert sent == []
         links.crowded.clear()
         links.wanted[LEADER]()
         assert [message.entry.seq for _, message in sent if isinstance(message, Request)] == [0, 1, 2]
         # Messages held for a former leader go to the next one.
         links.crowded.add(LEADER)
-        calls.append(asyncio.create_task(gateway.call(gateway_call(3), ())))
-        await asyncio.sleep(0)
+        submit(3)
         other = Member(Role.REPLICA, 1, 18)
         sent.clear()
-        gateway.connected(other)
-        gateway.receive(other, [Leading()])
+        client.connected(other)
+        client.receive(other, [Leading()])
         assert [(to, message.entry.seq) for to, message in sent if isinstance(message, Request)] == [
             (other, seq) for seq in range(4)
         ]
-        for call in calls:
-            call.cancel()
 
     asyncio.run(main())

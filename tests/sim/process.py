@@ -28,8 +28,9 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
-from concoord_ray.client import caller, gateway
+from concoord_ray.client import gateway
 from concoord_ray.net import connection, links
+from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
 from concoord_ray.roles import apply, replica
 from concoord_ray.rsm import transfer
@@ -463,6 +464,7 @@ _REPLACED: dict[Any, Any] = {
     secrets: _Secrets(secrets),
     random: _Random(random),
     os: _Os(os),
+    is_here: lambda host: True,
     gateway.start_time: lambda pid: 0,
     threading: _Threading(threading),
     queue: _Queue(queue),
@@ -479,8 +481,8 @@ _TIMES = (
     (apply, "_QUICK_CALL_S", 0.001),
     (apply, "_INLINE_AFTER_RUNS", 3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
-    (caller, "ORDER_WAIT_S", 0.1),
-    (gateway, "ORDER_WAIT_S", 0.1),
+    (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
+    (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (replica, "SNAPSHOT_RETRY_S", 0.3),
     (transfer, "SNAPSHOT_RETRY_S", 0.3),
     (transfer, "_TRIAL_INTERVAL_S", 0.1),

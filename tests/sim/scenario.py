@@ -57,7 +57,7 @@ class Scenario:
     store: StoreProfile
     faults: FaultProfile
     clients: int
-    #: Whether half of the clients' calls go through a gateway, which may die too.
+    #: Whether half of the clients' results come through a gateway, which may die too.
     has_gateway: bool
     threads: int
     think_max_s: float

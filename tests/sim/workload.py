@@ -208,7 +208,7 @@ class Thread:
         number = record.history.invoke(ask.process, ask.object, ask.op, ask.args, now_ns)
         self._asked_ns = self._environment.lowest_wall_ns()
         flags = record.flags_of(ask.command)
-        call = SimulatedCall(ask.command, ask.readonly, flags, ask.timeout_s, lambda: self._ended(ask, call, number))
+        call = SimulatedCall(ask.command, ask.readonly, flags, lambda: self._ended(ask, call, number))
         if ask.op == "acquire":
             record.acquisitions[ask.process] = Acquisition(ask.object, ask.process, call, now_ns, ask.args)
         elif ask.op == "release" and ask.process in record.acquisitions:
@@ -229,8 +229,8 @@ class Thread:
 
     def _cancel(self, ask: Ask, call: SimulatedCall) -> None:
         """Cancel the call, and go on without its result."""
-        has_ref = call.remote is not None and call.ending is not None  # Nothing cancels a ref that is resolved.
-        if call.is_settled or call.is_abandoned or has_ref:
+        has_ref = call.remote is not None and call.remote.done()  # Nothing cancels a ref that is resolved.
+        if call.is_taken or call.is_abandoned or has_ref:
             return
         call.is_abandoned = True
         if ask.op == "acquire":
