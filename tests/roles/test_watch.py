@@ -99,6 +99,7 @@ def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(
         gateway.connected(LEADER)
         gateway.receive(LEADER, [Leading()])
         gateway.connected(Member(Role.CLIENT, 0, 99))
+        sent.clear()
         gateway.receive(Member(Role.CLIENT, 0, 99), [watch_of(child, 7)])
         child.kill()
         give_up_s = time.monotonic() + PATIENCE_S
