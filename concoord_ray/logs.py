@@ -1,7 +1,6 @@
 """Logs of the ensemble's processes: to each one's console, and over the network to any receiver that asks.
 
-A line is one JSON object (``Line``) and a newline. The receiver acknowledges each line with one ``.``, and until then
-the sender keeps it: so a line is not lost with a connection, nor printed twice when it is sent again on the next one.
+A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
 
 Logging never blocks on the network. Lines go into a bounded queue; those that do not fit are dropped, and a line with
@@ -11,22 +10,22 @@ their number is sent later.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import os
-import secrets
+import queue
+import select
 import socket
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Annotated
+from logging.handlers import SocketHandler
+from typing import Annotated, Any
 
 import msgspec
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import bind, notice_death
 
 logger = logging.getLogger(__name__)
@@ -39,31 +38,25 @@ _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 _MAX_LINE_BYTES = 64 << 10
 _MAX_TEXT = 8 << 10
-_QUEUE_BYTES = 4 << 20
-_BATCH_BYTES = 64 << 10
+_QUEUE_LINES = 4000
 #: Lines from the past that a new receiver gets.
 _RECENT_LINES = 500
 
-_CONNECT_TIMEOUT_S = 5.0
 #: Time until the connection to a peer that reads nothing is closed. It may be a terminal that is paused.
 _PEER_TIMEOUT_S = 60.0
 _RECONNECT_S = (0.1, 5.0)
-#: Timeout of each remaining line's acknowledgement when the process exits.
+#: Time for the remaining lines when the process exits.
 _FLUSH_S = 1.0
 #: After this time without a connection, the receiver of a terminal counts as gone.
 _GIVE_UP_S = 30.0
-_TAKEN = b"."
 
 _MAX_SENDERS = 1000
-_REMEMBERED_SENDERS = 10_000
 _REPORT_JUNK_EVERY_S = 10.0
 
 
 class Line(msgspec.Struct, frozen=True):
-    """One log record as it is sent. Each process draws a random ``sender`` id, and numbers its lines by ``seq``."""
+    """One log record as it is sent."""
 
-    sender: str
-    seq: int
     time: Annotated[float, msgspec.Meta(ge=0, le=1e10)]
     level: Annotated[int, msgspec.Meta(ge=0, le=1000)]
     logger: str
@@ -89,8 +82,6 @@ class _Encoder:
     """Encodes this process's log records as lines."""
 
     def __init__(self, source: str) -> None:
-        self._sender = secrets.token_hex(8)
-        self._seqs = itertools.count(1)
         self._source = f"{source}, pid {os.getpid()} on {socket.gethostname()}"
         self._formatter = logging.Formatter()  # The message, and the traceback if there is one.
 
@@ -99,7 +90,7 @@ class _Encoder:
         if len(text) > _MAX_TEXT:
             text = f"{text[:_MAX_TEXT]}... ({len(text) - _MAX_TEXT} more characters)"
         text = text.encode("utf-8", "backslashreplace").decode()  # It may hold a lone surrogate.
-        line = Line(self._sender, next(self._seqs), record.created, record.levelno, record.name, text, self._source)
+        line = Line(record.created, record.levelno, record.name, text, self._source)
         return msgspec.json.encode(line) + b"\n"
 
 
@@ -119,143 +110,84 @@ class _Recent(logging.Handler):
             self.handleError(record)
 
 
-class NetworkHandler(logging.Handler):
-    """Sends records to a ``LogReceiver`` from its own thread, and reconnects as often as necessary."""
+class NetworkHandler(SocketHandler):
+    """Python's ``SocketHandler``, with JSON instead of pickles, and with a thread that does the sending."""
 
     def __init__(
         self, where: Address, encoder: _Encoder, recent: Iterable[bytes] = (), *, gives_up: bool = False
     ) -> None:
         """Start the thread. With ``gives_up`` the handler removes itself after 30 s without a connection."""
-        super().__init__()
-        self.where = where
+        super().__init__(*where)
+        self.retryStart, self.retryMax = _RECONNECT_S
+        self._where = where
         self._encoder = encoder
         self._gives_up = gives_up
         self._pid = os.getpid()
-        #: Guards the attributes below. Not the handler's own lock, which ``logging.shutdown`` holds while ``flush``
-        #: waits.
-        self._changed = threading.Condition(threading.RLock())
-        #: Not acknowledged yet, in order.
-        self._lines = deque(recent)
-        self._bytes = sum(map(len, self._lines))
+        self._lines: queue.Queue[bytes] = queue.Queue()
         self._dropped = 0
-        self._is_closed = False
-        #: Whether the last attempt to send has failed.
-        self._is_failing = False
+        self._is_closed = self._is_failing = False
+        for line in recent:
+            self._lines.put(line)
         threading.Thread(target=self._run, name=f"concoord-log-to-{where}", daemon=True).start()
 
-    def emit(self, record: logging.LogRecord) -> None:
-        """See ``logging.Handler``. It never waits for the network."""
-        if os.getpid() != self._pid:  # A forked child has no sending thread.
-            return
-        with self._changed:  # Lines are queued in the order of their numbers.
-            try:
-                line = self._encoder.encode(record)
-            except Exception:  # The arguments do not fit the format.
-                self.handleError(record)
-                return
-            if self._bytes + len(line) > _QUEUE_BYTES:
-                self._dropped += 1
-            else:
-                self._put(line)
+    def makePickle(self, record: logging.LogRecord) -> bytes:  # noqa: N802
+        """See ``SocketHandler``."""
+        return self._encoder.encode(record)
+
+    def makeSocket(self, timeout: float = _PEER_TIMEOUT_S) -> socket.socket:  # noqa: N802
+        """See ``SocketHandler``."""
+        return super().makeSocket(timeout)
+
+    def send(self, s: Any) -> None:
+        """Queue a line, or drop it if too many wait. A forked child has no sending thread."""
+        if os.getpid() == self._pid and self._lines.unfinished_tasks < _QUEUE_LINES:
+            self._lines.put(s)
+        else:
+            self._dropped += 1
 
     def flush(self) -> None:
-        """Wait until every line is acknowledged, as long as the receiver makes progress."""
-        if os.getpid() != self._pid:
-            return
-        with self._changed:
-            first = None
-            while self._lines and not self._is_failing and first is not self._lines[0]:
-                first = self._lines[0]
-                self._changed.wait_for(self._has_taken(first), _FLUSH_S)
-
-    def _has_taken(self, line: bytes) -> Callable[[], bool]:
-        return lambda: self._is_failing or not self._lines or self._lines[0] is not line
+        """Wait a moment for the queued lines to leave."""
+        until_s = time.monotonic() + (_FLUSH_S if os.getpid() == self._pid else 0.0)
+        while self._lines.unfinished_tasks and not (self._is_failing or self._is_closed) and time.monotonic() < until_s:
+            time.sleep(0.01)
 
     def close(self) -> None:
-        """See ``logging.Handler``."""
-        with self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
-        super().close()
-
-    def _put(self, line: bytes) -> None:
-        self._lines.append(line)
-        self._bytes += len(line)
-        self._changed.notify_all()
+        """See ``logging.Handler``. The thread closes the socket."""
+        self._is_closed = True
+        if os.getpid() == self._pid:
+            self._lines.put(b"")
+        logging.Handler.close(self)
 
     def _run(self) -> None:
-        backoff = Backoff(*_RECONNECT_S)
-        failing_since_s = None
-        while self._next_batch():
-            try:
-                with socket.create_connection(self.where, _CONNECT_TIMEOUT_S) as connection:
-                    notice_death(connection, _PEER_TIMEOUT_S)
-                    connection.settimeout(None)
-                    while batch := self._next_batch():
-                        _deliver(connection, batch)
-                        self._taken(len(batch))
-                        failing_since_s = None
-                        backoff.reset()
-            except OSError as error:
-                now_s = time.monotonic()
-                if failing_since_s is None:
-                    failing_since_s = now_s
-                elif not self._is_failing:  # The second failure in a row: one closed connection is not worth a warning.
-                    self._fail()
-                    logger.warning("no log gets to %s, trying again: %s", self.where, error)
-                if self._gives_up and now_s - failing_since_s > _GIVE_UP_S:
-                    self._give_up()
-                    return
-                time.sleep(backoff.next_s())
-
-    def _next_batch(self) -> list[bytes]:
-        """Wait for lines and return the next batch; an empty one when the handler is closed."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._lines or self._is_closed)
-            if self._is_closed:
-                return []
-            batch: list[bytes] = []
-            size_bytes = 0
-            for line in self._lines:
-                size_bytes += len(line)
-                if batch and size_bytes > _BATCH_BYTES:
-                    break
-                batch.append(line)
-            return batch
-
-    def _taken(self, count: int) -> None:
-        with self._changed:
-            self._is_failing = False
-            for _ in range(count):
-                self._bytes -= len(self._lines.popleft())
-            if self._dropped:
-                text = f"{self._dropped} log lines were dropped here, since {self.where} took none"
-                self._dropped = 0
-                notice = {"name": __name__, "levelno": logging.WARNING, "msg": text}
-                self._put(self._encoder.encode(logging.makeLogRecord(notice)))
-            self._changed.notify_all()
-
-    def _fail(self) -> None:
-        with self._changed:
-            self._is_failing = True
-            self._changed.notify_all()
-
-    def _give_up(self) -> None:
+        while (line := self._lines.get()) and self._deliver(line):
+            self._lines.task_done()
+            if self._dropped and self._lines.empty():
+                dropped, self._dropped = self._dropped, 0
+                logger.warning("%d log lines were dropped here, since %s did not accept them", dropped, self._where)
         logging.getLogger().removeHandler(self)
-        self.close()
+        super().close()
+
+    def _deliver(self, line: bytes) -> bool:
+        """Send a line, once the receiver is there. Return False if the handler is closed, or gives up."""
+        began_s = time.monotonic()
+        while not self._is_closed:
+            if self.sock is not None and _is_readable(self.sock):  # A receiver sends nothing, so it has closed.
+                self.sock.close()
+                self.sock = None
+            super().send(line)
+            was_failing, self._is_failing = self._is_failing, self.sock is None
+            if not self._is_failing or (self._gives_up and time.monotonic() - began_s > _GIVE_UP_S):
+                return not self._is_failing
+            if not was_failing:
+                logger.warning("cannot send the log to %s; retrying", self._where)
+            time.sleep(self.retryStart)
+        return False
 
 
-def _deliver(connection: socket.socket, batch: list[bytes]) -> None:
-    """Send lines, and return when all are acknowledged. Raises OSError."""
-    connection.sendall(b"".join(batch))
-    missing = len(batch)
-    while missing:
-        answer = connection.recv(missing)
-        if not answer:
-            raise ConnectionResetError("the connection was closed there")
-        if answer.strip(_TAKEN):
-            raise ConnectionError("who listens there is no `concoord logdaemon`")
-        missing -= len(answer)
+def _is_readable(connection: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(connection, select.POLLIN)
+    return bool(poll.poll(0))
 
 
 # Logging in each process of an ensemble.
@@ -313,7 +245,7 @@ class LogReceiver:
     """Receives log lines from many senders in its own thread, and calls ``handle`` there for each record.
 
     A record is an ordinary ``logging.LogRecord`` with one more attribute, ``source``, which describes its process.
-    While ``handle`` blocks nothing is acknowledged, and senders keep their lines.
+    While ``handle`` blocks nothing is read, and senders keep their lines.
     """
 
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
@@ -323,8 +255,6 @@ class LogReceiver:
         #: The address on which it listens.
         self.address = Address(*self._socket.getsockname()[:2])
         self._senders: dict[_Sender, None] = {}
-        #: Number of the last line handled, by sender.
-        self._latest: OrderedDict[str, int] = OrderedDict()
         self._junk = 0
         self._is_junk_told = False
         self._is_closed = asyncio.Event()
@@ -369,12 +299,7 @@ class LogReceiver:
             if not self._is_junk_told:
                 self._tell_junk(f"{peer} sent {data[:80]!r}: {error}")
             return False
-        if line.seq > self._latest.get(line.sender, 0):
-            self._latest[line.sender] = line.seq
-            self._latest.move_to_end(line.sender)
-            if len(self._latest) > _REMEMBERED_SENDERS:
-                self._latest.popitem(last=False)
-            self._handle(_record(line))
+        self._handle(_record(line))
         return True
 
     def _tell_junk(self, last: str) -> None:
@@ -402,7 +327,6 @@ class _Sender(asyncio.Protocol):
         """See ``asyncio.Protocol``."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        transport.set_write_buffer_limits(_MAX_LINE_BYTES)
         notice_death(transport.get_extra_info("socket"), _PEER_TIMEOUT_S)
         host, port, *_ = transport.get_extra_info("peername") or ("somebody", 0)
         self._peer = str(Address(host, port))
@@ -411,10 +335,6 @@ class _Sender(asyncio.Protocol):
     def connection_lost(self, _: Exception | None) -> None:
         """See ``asyncio.Protocol``."""
         self._receiver.closed(self)
-
-    def pause_writing(self) -> None:
-        """See ``asyncio.Protocol``. The peer does not read the acknowledgements, so it is not one of our senders."""
-        self.cut()
 
     def data_received(self, data: bytes) -> None:
         """See ``asyncio.Protocol``."""
@@ -429,8 +349,6 @@ class _Sender(asyncio.Protocol):
             if not self._is_skipping:
                 self._receiver.take(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
             self._buffer, self._is_skipping = b"", True
-        if not self._transport.is_closing():
-            self._transport.write(_TAKEN * len(lines))
 
     def cut(self) -> None:
         self._transport.abort()
@@ -451,7 +369,7 @@ def _record(line: Line) -> logging.LogRecord:
 
 
 def _own_record(text: str) -> logging.LogRecord:
-    return _record(Line("", 0, time.time(), logging.WARNING, __name__, text, "logdaemon"))
+    return _record(Line(time.time(), logging.WARNING, __name__, text, "logdaemon"))
 
 
 def printable(text: str, allowed: str = "") -> str:

@@ -84,8 +84,8 @@ def send(received: Received, data: bytes) -> socket.socket:
     return connection
 
 
-def line(text: str, seq: int = 1, sender: str = "x", **fields: Any) -> bytes:
-    known = {"sender": sender, "seq": seq, "time": 1.5, "level": 30, "logger": "a.b", "text": text}
+def line(text: str, **fields: Any) -> bytes:
+    known = {"time": 1.5, "level": 30, "logger": "a.b", "text": text}
     return msgspec.json.encode(known | fields) + b"\n"
 
 
@@ -122,7 +122,7 @@ def test_records_logged_while_the_receiver_is_away_arrive_later(log: Callable[..
 def test_a_full_queue_drops_lines_and_reports_their_number(
     log: Callable[..., ProcessLog], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs, "_QUEUE_BYTES", 3000)
+    monkeypatch.setattr(logs, "_QUEUE_LINES", 10)
     port = free_port()
     log("replica 1 of here", log_to=f"127.0.0.1:{port}")
     say(*(f"{number} {'x' * 100}" for number in range(100)))
@@ -195,26 +195,17 @@ def test_the_receiver_reports_invalid_lines_and_reads_on(received: Received, jun
     with send(received, line("before")) as sender, send(received, junk) as stranger:
         received.wait_for("before")
         wait_until(lambda: any("no log line" in text for text in received.texts))
-        stranger.sendall(line("from the same connection", sender="y"))
-        sender.sendall(line("after", seq=2))
+        stranger.sendall(line("from the same connection"))
+        sender.sendall(line("after"))
         wait_until(lambda: {"from the same connection", "after"} <= set(received.texts))
 
 
 def test_a_partial_line_does_not_block_other_senders(received: Received) -> None:
     whole = line("in two parts")
-    with send(received, whole[:20]) as slow, send(received, line("beside it", sender="y")):
+    with send(received, whole[:20]) as slow, send(received, line("beside it")):
         received.wait_for("beside it")
         slow.sendall(whole[20:])
         received.wait_for("beside it", "in two parts")
-
-
-def test_a_line_that_is_sent_again_is_handled_once(received: Received) -> None:
-    with send(received, line("one", 1) + line("two", 2)) as first:
-        wait_until(lambda: len(received.records) == 2)
-        assert first.recv(10) == b".."
-    with send(received, line("two", 2) + line("three", 3)) as second:
-        assert second.recv(10) == b".."
-    assert received.texts == ["one", "two", "three"]
 
 
 def test_control_characters_and_line_breaks_are_escaped(received: Received) -> None:
@@ -229,9 +220,9 @@ def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatc
     with send(received, line("one")) as known:
         received.wait_for("one")
         strangers = [socket.create_connection(received.address, PATIENCE_S) for _ in range(20)]
-        with send(received, line("two", 2)):
+        with send(received, line("two")):
             received.wait_for("one", "two")
-        known.sendall(line("three", 3))
+        known.sendall(line("three"))
         received.wait_for("one", "two", "three")
         for stranger in strangers:
             stranger.close()

@@ -36,13 +36,11 @@ def running(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], Address]]:
 
 def send(to: Address, texts: list[str]) -> None:
     """Send lines, and return when all are taken."""
-    lines = [Line("x", seq, 1.5, 30, "a.b", text, "replica 1") for seq, text in enumerate(texts, 1)]
+    lines = [Line(1.5, 30, "a.b", text, "replica 1") for text in texts]
     with socket.create_connection(to, PATIENCE_S) as connection:
         connection.sendall(b"".join(msgspec.json.encode(line) + b"\n" for line in lines))
-        taken = b""
-        while len(taken) < len(lines):
-            taken += connection.recv(len(lines)) or pytest.fail("the connection was closed")
-        assert taken == b"." * len(lines)
+        connection.shutdown(socket.SHUT_WR)
+        assert connection.recv(1) == b""
 
 
 def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path) -> None:
@@ -52,7 +50,7 @@ def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path
         assert daemon.stdout is not None
         assert daemon.stdout.readline().endswith("WARNING [replica 1] a.b: hello\n")
         drain = subprocess.Popen(["cat"], stdin=daemon.stdout, stdout=subprocess.DEVNULL)
-        send(address, ["", *texts])  # The first has the number of "hello", so it is skipped.
+        send(address, texts)
         daemon.send_signal(signal.SIGINT)
         assert daemon.wait(PATIENCE_S) == 130
         drain.wait(PATIENCE_S)
