@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import builtins
 import contextlib
 import functools
 import hashlib
@@ -17,7 +16,6 @@ import sys
 import textwrap
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
-from importlib.util import resolve_name
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -84,8 +82,8 @@ _CONSTRUCTOR = "__concoordinit__"
 _LONGEST_DEFAULT = 50
 _MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
 
-_IN_TYPES = (ast.Subscript, ast.Attribute, ast.Tuple, ast.List, ast.BinOp, ast.BitOr, ast.Starred, ast.expr_context)
-_TYPE_VARIABLES = frozenset({"TypeVar", "ParamSpec", "TypeVarTuple"})
+#: The names that an annotation may have to be copied into a proxy.
+_PLAIN_TYPES = frozenset({"None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "set", "str", "tuple"})
 
 
 def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
@@ -438,9 +436,7 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     A proxy's method sends only the arguments that its caller gave. So defaults are applied by the object itself, also
     those that no literal can express. The signatures are for people and type checkers.
 
-    Annotations are copied from the source, with the imports that they need. Modules outside the standard library are
-    imported only for type checkers, since they may be missing where the proxy runs. Names without a meaning outside of
-    their class, such as type variables, become Any.
+    Annotations of builtin types are copied. Others become Any: their modules may be missing where the proxy runs.
 
     The text is formatted as ``ruff format`` and ``black`` would.
     """
@@ -511,26 +507,11 @@ class _Names:
             self._imported[module, name] = local
         return self._imported[module, name]
 
-    @contextlib.contextmanager
-    def trying(self) -> Iterator[None]:
-        """Undo the imports of the block if its annotation turns out to have no name here; this also ends the block."""
-        before = self._taken.copy(), self._imported.copy()
-        try:
-            yield
-        except _Unnameable:
-            self._taken, self._imported = before
-
     def imports(self) -> Iterator[str]:
         """Yield the import statements, in groups."""
-        checked = [key for key in self._imported if not _is_there(key[0])]
-        otherwise = [f"    {self._imported[key]} = {self.use('typing', 'Any')}" for key in checked]
-        checking = self.use("typing", "TYPE_CHECKING") if checked else ""
         ours = [key for key in self._imported if key[0] == _RUNTIME]
-        standard = [key for key in self._imported if key not in ours and key not in checked]
+        standard = [key for key in self._imported if key not in ours]
         yield from filter(None, map(self._lines, (standard, ours)))
-        if checked:
-            known = textwrap.indent(self._lines(checked), "    ")
-            yield "\n".join([f"if {checking}:", known, "else:", *otherwise])
 
     def _lines(self, keys: Iterable[tuple[str, str]]) -> str:
         lines: list[tuple[str, str]] = []
@@ -550,11 +531,6 @@ class _Names:
         return "\n".join(line for _, line in sorted(lines))
 
 
-def _is_there(module: str) -> bool:
-    """Return whether a module exists wherever the proxy runs."""
-    return module == _RUNTIME or module.partition(".")[0] in sys.stdlib_module_names
-
-
 class _ProxyMethod:
     """One method of the class, to be written into the proxy."""
 
@@ -564,7 +540,10 @@ class _ProxyMethod:
         self._names = names
         self._doc = (inspect.getdoc(method) if method.__doc__ or name not in OPERATORS else "") or ""
         self._signature = None if name == "__exit__" else callers_signature(cls, name)
-        self._source = _source_of(inspect.unwrap(method))
+        self._annotations = {
+            of: each.strip("'\"") if isinstance(each, str) else inspect.formatannotation(each)
+            for of, each in getattr(inspect.unwrap(method), "__annotations__", {}).items()
+        }
 
     def text(self, name: str, decorator: str, result: str, doc: str = "") -> str:
         """Return the source of the proxy's method."""
@@ -575,15 +554,17 @@ class _ProxyMethod:
 
     def annotation(self, of: str) -> str:
         """Return the annotation of a parameter, or of the result ("return"), in the names of the proxy's module."""
-        if self._source is not None and of in self._source.annotations:
-            with self._names.trying():
-                return ast.unparse(_Renaming(self._source, self._names).visit(self._source.annotations[of]))
+        written = self._annotations.get(of, "")
+        words = set(re.findall(r"\w+", written))
+        if words and words <= _PLAIN_TYPES and re.fullmatch(r"[\w\[\]|,. ]+", written):
+            with contextlib.suppress(SyntaxError):  # A string may hold anything.
+                written = ast.unparse(ast.parse(written, mode="eval"))
+                return re.sub(r"\w+", lambda word: self._names.use("builtins", word[0]), written)
         return self._names.use("typing", "Any")
 
     def gives_itself(self) -> bool:
         """Return whether the result is annotated as the object itself."""
-        said = None if self._source is None else self._source.annotations.get("return")
-        return said is not None and ast.unparse(said).strip("'\"") in ("Self", "typing.Self", self._cls.__name__)
+        return self._annotations.get("return") in ("Self", "typing.Self", self._cls.__name__)
 
     def _header(self, name: str, result: str) -> str:
         parameters = list(self._parameters())
@@ -665,144 +646,3 @@ def _docstring(text: str) -> str:
     )
     shown = " " * shown.startswith('"') + shown.replace('"""', '\\"\\"\\"')
     return f'"""{shown}\n"""' if "\n" in shown else f'"""{shown}{" " * shown.endswith(chr(34))}"""'
-
-
-# Annotations.
-
-
-class _Source(NamedTuple):
-    """The source of a function, and the names of its module."""
-
-    #: By parameter name, and "return" for the result.
-    annotations: dict[str, ast.expr]
-    #: The variables of its module at run time.
-    variables: dict[str, Any]
-    #: The imports of its module, also those for type checkers only: by local name, the module and the name in it.
-    imported: dict[str, tuple[str, str]]
-
-
-def _source_of(method: Any) -> _Source | None:
-    """Return the source of a method; None if there is none, as for C code, or for code made at run time."""
-    function = getattr(method, "__func__", method)
-    code = getattr(function, "__code__", None)
-    tree = None if code is None else _tree(code.co_filename)
-    if code is None or tree is None:
-        return None
-    for node in ast.walk(tree):
-        if not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) or node.name != code.co_name:
-            continue
-        if min(each.lineno for each in (node, *node.decorator_list)) == code.co_firstlineno:
-            parameters = node.args
-            every = [
-                *parameters.posonlyargs,
-                *parameters.args,
-                *parameters.kwonlyargs,
-                parameters.vararg,
-                parameters.kwarg,
-            ]
-            annotations = {each.arg: each.annotation for each in every if each is not None and each.annotation}
-            if node.returns is not None:
-                annotations["return"] = node.returns
-            variables = function.__globals__
-            return _Source(annotations, variables, dict(_imported(tree, variables.get("__package__") or "")))
-    return None
-
-
-@functools.lru_cache(maxsize=64)
-def _tree(file: str) -> ast.Module | None:
-    try:
-        with open(file, "rb") as source:
-            return ast.parse(source.read())
-    except (OSError, SyntaxError, ValueError):
-        return None
-
-
-def _imported(tree: ast.Module, package: str) -> Iterator[tuple[str, tuple[str, str]]]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and (package or not node.level):
-            module = resolve_name("." * node.level + (node.module or ""), package)
-            for each in node.names:
-                yield each.asname or each.name, (module, each.name)
-
-
-class _Unnameable(Exception):
-    """An annotation has a name without a meaning outside of its class."""
-
-
-class _Renaming(ast.NodeTransformer):
-    """Rewrites an annotation with the names of the proxy's module."""
-
-    def __init__(self, source: _Source, names: _Names) -> None:
-        self._source = source
-        self._names = names
-
-    def generic_visit(self, node: ast.AST) -> ast.AST:
-        """See ``ast.NodeVisitor``. Refuses syntax that types do not have."""
-        if not isinstance(node, _IN_TYPES):
-            raise _Unnameable
-        return super().generic_visit(node)
-
-    def visit_Constant(self, node: ast.Constant) -> ast.AST:
-        """Replace a type that is written as a string by the type."""
-        if not isinstance(node.value, str):
-            return node
-        try:
-            inside: ast.AST = self.visit(ast.parse(node.value.strip(), mode="eval").body)
-        except (SyntaxError, ValueError):
-            raise _Unnameable from None
-        return inside
-
-    def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
-        """Keep the values of a Literal, and drop the metadata of Annotated."""
-        name = node.value.attr if isinstance(node.value, ast.Attribute) else getattr(node.value, "id", "")
-        if name == "Annotated" and isinstance(node.slice, ast.Tuple):
-            inside: ast.AST = self.visit(node.slice.elts[0])
-            return inside
-        if name == "Literal":
-            return ast.Subscript(self.visit(node.value), _Quoting().visit(node.slice), node.ctx)
-        return self.generic_visit(node)
-
-    def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
-        """Import ``Class`` for an annotation that is written as ``module.Class``."""
-        module = self._module(node.value)
-        if module is None:  # For example a class inside of another.
-            raise _Unnameable
-        return ast.Name(self._names.use(module, node.attr), node.ctx)
-
-    def _module(self, node: ast.expr) -> str | None:
-        """Return the module that an expression refers to, None if none."""
-        if isinstance(node, ast.Name):
-            value = self._source.variables.get(node.id)
-            return value.__name__ if isinstance(value, ModuleType) else None
-        module = self._module(node.value) if isinstance(node, ast.Attribute) else None
-        inner = f"{module}.{node.attr}" if isinstance(node, ast.Attribute) else ""
-        return inner if module is not None and inner in sys.modules else None
-
-    def visit_Name(self, node: ast.Name) -> ast.AST:
-        """Import what a name refers to, unless it is a builtin."""
-        name, variables = node.id, self._source.variables
-        value = variables.get(name)
-        if type(value).__name__ in _TYPE_VARIABLES or isinstance(value, ModuleType) or name.startswith("__"):
-            raise _Unnameable
-        if name in self._source.imported:
-            module, name = self._source.imported[name]
-            if name == "Self":
-                raise _Unnameable
-        elif name in variables:
-            module = variables["__name__"]
-            if vars(sys.modules.get(module, builtins)) is not variables:  # Another module has its name.
-                raise _Unnameable
-        elif hasattr(builtins, name):
-            module = "builtins"
-        else:
-            raise _Unnameable
-        return ast.Name(self._names.use(module, name), node.ctx)
-
-
-class _Quoting(ast.NodeTransformer):
-    """Writes strings in double quotes."""
-
-    def visit_Constant(self, node: ast.Constant) -> ast.AST:
-        """See ``ast.NodeVisitor``."""
-        written = literal(node.value)
-        return node if written is None else ast.Name(written)
