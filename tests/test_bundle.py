@@ -83,8 +83,12 @@ def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     with zipfile.ZipFile(client) as archive:
         names = archive.namelist()
     licences = [name.split("/")[2].partition("-")[0] for name in names if "/licenses/" in name]
-    assert sorted(licences) == ["cloudpickle", "dnspython", "msgspec"]
-    own = {name for name in names if name.partition("/")[0] not in ("cloudpickle", "concoord_ray", "dns", "msgspec")}
+    assert sorted(licences) == ["cloudpickle", "dnspython", "msgspec", "pycryptodomex"]
+    own = {
+        name
+        for name in names
+        if name.partition("/")[0] not in ("Cryptodome", "cloudpickle", "concoord_ray", "dns", "msgspec")
+    }
     assert {name for name in own if ".dist-info" not in name} == {
         "semaphoreproxy.py", "kiosk/__init__.py", "kiosk/bank.py", "kiosk/bankproxy.py", "kiosk/money.py", "taxes.py",
     }  # fmt: skip

@@ -31,9 +31,10 @@ from moto import mock_aws
 from concoord_ray import objects
 from concoord_ray.cli import main, nameserver
 from concoord_ray.cli.nameserver import EnsembleWatch, Master, NameServer, Records, Route53, parse_domain, records_of
-from concoord_ray.client import proxy, ticket
+from concoord_ray.client import proxy
+from concoord_ray.client.endpoints import Listing, Served
 from concoord_ray.client.proxy import Proxy
-from concoord_ray.client.ticket import Endpoint, Listing, Served
+from concoord_ray.client.ticket import Endpoint
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
@@ -301,7 +302,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nameserver, "_LOOK_S", 0.02)
-    monkeypatch.setattr(ticket, "_CALL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("concoord_ray.client.endpoints._CALL_TIMEOUT_S", 0.5)
     begun, other = Terminal(ensemble), Terminal(ensemble)
     server = NameServer(DOMAIN, "127.0.0.1", 0)
     watch, is_ended = EnsembleWatch(DOMAIN, begun.where, None, server, server.address), threading.Event()

@@ -19,17 +19,9 @@ from typing import Any
 import dns.resolver
 import pytest
 
-from concoord_ray.client import proxy, ticket
-from concoord_ray.client.ticket import (
-    Endpoint,
-    Endpoints,
-    Listing,
-    Served,
-    Ticket,
-    fetch_ticket,
-    find_endpoints,
-    known_token,
-)
+from concoord_ray.client import addresses, proxy
+from concoord_ray.client.endpoints import Endpoints, Listing, Served, find_endpoints
+from concoord_ray.client.ticket import Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost, SessionExpired, Unauthorized
 from concoord_ray.net.handshake import Address
@@ -268,7 +260,7 @@ def test_fetch_ticket_finds_the_endpoints_of_a_domain(monkeypatch: pytest.Monkey
 def test_a_domain_without_srv_records_is_a_host_with_the_default_port(monkeypatch: pytest.MonkeyPatch) -> None:
     records = {("locks.example", "A"): [address("127.0.0.9")]}
     monkeypatch.setattr(dns.resolver, "resolve", Nameserver(records).resolve)
-    assert ticket._endpoints("locks.example") == [Address("127.0.0.9", 14000)]
+    assert addresses.resolve("locks.example") == [Address("127.0.0.9", 14000)]
 
 
 def test_fetching_by_a_domain_requires_dnspython(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,7 +322,7 @@ def test_a_listing_lasts_until_it_is_closed(ensemble: LocalEnsemble) -> None:
 def test_a_listing_is_renewed_after_the_session_was_lost(
     ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("concoord_ray.client.ticket._LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr("concoord_ray.client.endpoints._LOOK_AGAIN_S", 0.05)
     listing = Listing(lambda: ensemble.client, "192.0.2.1", 14000)
     wait_until(lambda: find_endpoints(ensemble.client))
     ensemble.expire()

@@ -36,9 +36,9 @@ from concoord_ray.errors import ConfigurationError
 _OURS = __name__.partition(".")[0]
 _FOLDER = Path("dist")
 #: Packages that the client side imports. It uses Python's own event loop.
-_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec")
+_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex")
 #: Files of a package that are never imported.
-_LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
+_LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
 _LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
 #: The earliest time that a zip file can have. It is fixed, so that the same contents make the same file.
 _TIME = (1980, 1, 1, 0, 0, 0)

@@ -43,8 +43,9 @@ import dns.update
 from dns.rdataclass import ANY, IN
 from dns.rdatatype import RdataType
 
+from concoord_ray.client.endpoints import Listing, Served, find_endpoints
 from concoord_ray.client.proxy import connect
-from concoord_ray.client.ticket import Listing, Served, fetch_ticket, find_endpoints
+from concoord_ray.client.ticket import fetch_ticket
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import Address

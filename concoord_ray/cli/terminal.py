@@ -47,15 +47,9 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from concoord_ray import ensemble, objects, shipped
 from concoord_ray.cli.operate import connect, find_cluster
 from concoord_ray.cli.user_classes import load_class
-from concoord_ray.client.ticket import (
-    DEFAULT_PORT,
-    TOKEN_VARIABLE,
-    Endpoint,
-    Listing,
-    Ticket,
-    fetch_ticket,
-    known_token,
-)
+from concoord_ray.client.addresses import DEFAULT_PORT
+from concoord_ray.client.endpoints import Listing
+from concoord_ray.client.ticket import TOKEN_VARIABLE, Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.members import gather_status, resize

@@ -4,7 +4,7 @@ A terminal that runs a member serves them at the address of its ``-a`` and ``-p`
 ticket a process talks to the leader itself.
 
 **With a token** both sides prove that they know it by the handshake of members (``net.handshake``); it is never sent.
-The ticket contains the ensemble's secret. It is encrypted with a new key each time, which only the two can compute. An
+The ticket contains the ensemble's secret. It is encrypted (XChaCha20-Poly1305) with a key derived from the token. An
 eavesdropper can test guesses at the token offline, so it must be long and random. Anybody who has it can run code in
 the members, since they unpickle arguments.
 
@@ -17,8 +17,6 @@ import asyncio
 import functools
 import hashlib
 import hmac
-import importlib
-import ipaddress
 import logging
 import os
 import random
@@ -29,16 +27,19 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import msgspec
+from Cryptodome.Cipher import ChaCha20_Poly1305
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.addresses import is_loopback, numeric, resolve
+
+# Older data directories name these classes by this module.
+from concoord_ray.client.endpoints import Endpoints, Served, _Leased  # noqa: F401
 from concoord_ray.errors import (
     CallTimeout,
     ConcoordError,
     ConfigurationError,
-    NoSuchObject,
     ProtocolViolation,
     Unauthorized,
 )
@@ -48,22 +49,14 @@ from concoord_ray.net.links import Listener
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory
-from concoord_ray.rsm.codec import encode_arguments, encode_class
-from concoord_ray.rsm.command import About, Call, Create, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.rsm.context import Scope, current
-from concoord_ray.rsm.methods import method_flags, readonly
-from concoord_ray.rsm.wait_queue import Primitive
+from concoord_ray.rsm.command import ObjectInfo
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_PORT = 14000
-_DNS_PORT = 53
 #: Default time to wait for an ensemble that does not answer or is not ready.
 DEFAULT_TIMEOUT_S = 60.0
 
 TOKEN_VARIABLE = "CONCOORD_TOKEN"
-#: The nameserver to ask for domains, as "host:port", instead of those of this machine.
-_NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
 #: Timeout for one address, and the shortest and longest pause before all are tried again.
 _ATTEMPT_S = 3.0
 _AGAIN_S = (0.05, 1.0)
@@ -71,7 +64,7 @@ _AGAIN_S = (0.05, 1.0)
 _SILENT_S = 2.0
 #: Rounds of key derivation, which make each guess at a token cost some 50 ms.
 _KEY_ROUNDS = 100_000
-_NONCE_BYTES = 32
+_NONCE_BYTES = 24
 _MAX_FRAME_BYTES = 16 << 20
 #: The ensemble's name in this handshake.
 _PURPOSE = "a ticket"
@@ -79,14 +72,6 @@ _PURPOSE = "a ticket"
 Nonce = Annotated[bytes, msgspec.Meta(min_length=_NONCE_BYTES, max_length=_NONCE_BYTES)]
 
 _encode = msgspec.msgpack.Encoder().encode
-
-#: The name of the list in its ensemble.
-NAME = "concoord.endpoints"
-_OWNER = "endpoints"
-_LOOK_AGAIN_S = 2.0
-#: Failed attempts before a warning is logged: a change of leader causes one or two.
-_TELL_AFTER = 3
-_CALL_TIMEOUT_S = 5.0
 
 
 class Ticket(msgspec.Struct, frozen=True):
@@ -170,24 +155,15 @@ def _key(token: str, rounds: int) -> bytes:
 _NO_TOKEN = Token(_key("", 1))
 
 
-def _crypt(key: bytes, asked: bytes, answered: bytes, data: bytes) -> bytes:
-    """Encrypt or decrypt: XOR with a stream that depends on the key and on both nonces."""
-    stream = hashlib.shake_256(hmac.digest(key, b"stream" + asked + answered, "sha256")).digest(len(data))
-    return (int.from_bytes(data, "big") ^ int.from_bytes(stream, "big")).to_bytes(len(data), "big")
-
-
-def _prove(key: bytes, asked: bytes, answered: bytes, data: bytes) -> bytes:
-    return hmac.digest(key, b"proof" + asked + answered + data, "sha256")
+def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
+    """Return the cipher for one answer. It covers the client's nonce, so that no earlier answer can be replayed."""
+    cipher = ChaCha20_Poly1305.new(key=hmac.digest(key, b"ticket encryption", "sha256"), nonce=nonce)
+    cipher.update(asked)
+    return cipher
 
 
 def _identity() -> PeerIdentity:
     return PeerIdentity(_PURPOSE, Member(Role.CLIENT, 0, secrets.randbits(63)))
-
-
-def _is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach a numeric address."""
-    address: Any = ipaddress.ip_address(host.partition("%")[0])
-    return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)
 
 
 # The endpoint.
@@ -211,10 +187,10 @@ class Endpoint:
         self._make_ticket = make_ticket
         token = known_token(token)
         try:
-            hosts = _numeric(host, checked_port(port))
+            hosts = numeric(host, checked_port(port))
         except (OSError, ValueError) as error:
             raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}.") from error
-        if token is None and not all(map(_is_loopback, hosts)):
+        if token is None and not all(map(is_loopback, hosts)):
             raise ConfigurationError(
                 f"cannot serve {Address(host, port)} without a token, since whoever reaches it could run code here: "
                 f"set {TOKEN_VARIABLE} to a long random text, the same for all, or listen on 127.0.0.1."
@@ -260,8 +236,8 @@ class Endpoint:
             connection.close()
             return
         nonce = secrets.token_bytes(_NONCE_BYTES)
-        data = _crypt(self._key, asked, nonce, _encode(self._answer()))
-        connection.send(_encode(_Sealed(nonce, data, _prove(self._key, asked, nonce, data))))
+        data, proof = _cipher(self._key, asked, nonce).encrypt_and_digest(_encode(self._answer()))
+        connection.send(_encode(_Sealed(nonce, data, proof)))
         connection.close()
 
     def closed(self, connection: Connection, error: Exception | None) -> None:
@@ -307,7 +283,7 @@ def fetch_ticket(
         reason = ""
         for part in where.split(","):
             try:
-                addresses = _endpoints(part)
+                addresses = resolve(part)
             except OSError as error:
                 reason = f"{part}: {error}"
                 continue
@@ -334,7 +310,7 @@ def fetch_ticket(
 
 def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
     """Try one address once."""
-    if token is None and not all(_is_loopback(each) for each in _numeric(*address)):
+    if token is None and not all(is_loopback(each) for each in numeric(*address)):
         raise ConfigurationError(
             f"{address} is not dialed without a token, since whoever answers there could run code here: set "
             f"{TOKEN_VARIABLE}, or give the token, as on the side of the ensemble."
@@ -362,9 +338,11 @@ def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
         asked = secrets.token_bytes(_NONCE_BYTES)
         connection.sendall(frame(_encode(_Ask(asked))))
         sealed = _decode_sealed(receive())
-    if not hmac.compare_digest(sealed.proof, _prove(key, asked, sealed.nonce, sealed.data)):
-        raise Unauthorized(f"Somebody between this process and {address} has changed the ticket.")
-    answer = _decode_answer(_crypt(key, asked, sealed.nonce, sealed.data))
+    try:
+        data = _cipher(key, asked, sealed.nonce).decrypt_and_verify(sealed.data, sealed.proof)
+    except ValueError as error:
+        raise Unauthorized(f"Somebody between this process and {address} has changed the ticket.") from error
+    answer = _decode_answer(data)
     if answer.ticket is None:
         raise _NotReady(answer.reason)
     return answer.ticket
@@ -395,235 +373,3 @@ class _Frames:
                 host, port = self._connection.getpeername()[:2]
                 raise ConfigurationError(f"{Address(host, port)} is no endpoint of an ensemble: {error}") from error
         return self._payloads.pop(0)
-
-
-# Addresses and domain names.
-
-
-def _numeric(host: str, port: int) -> list[str]:
-    """Return the numeric addresses of a host. Raises OSError."""
-    found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    return [str(each[4][0]) for each in found]
-
-
-def _endpoints(part: str) -> list[Address]:
-    """Return the endpoints that one part of ``where`` names. Raises OSError if a lookup fails for now."""
-    address = Address.parse(part, DEFAULT_PORT)
-    if part.endswith(f":{address.port}") or part == "localhost" or _is_numeric(address.host):
-        return [address]
-    resolver = _resolver(part)
-    found = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
-    ordered = sorted(found, key=lambda each: (each.priority, -each.weight))
-    named = [(each.target.to_text(omit_final_dot=True), each.port) for each in ordered] or [(part, DEFAULT_PORT)]
-    endpoints = []
-    for name, port in named:
-        hosts = [each.address for kind in ("A", "AAAA") for each in _look_up(resolver, name, kind)]
-        endpoints += [Address(host, port) for host in hosts or [name]]  # Names without records may be in /etc/hosts.
-    return endpoints
-
-
-def _resolver(domain: str) -> Any:
-    """Return a resolver for the nameservers of this machine, or for that of ``CONCOORD_NAMESERVER``."""
-    try:
-        resolver = importlib.import_module("dns.resolver")
-    except ImportError as error:
-        raise ConfigurationError(
-            f"{domain!r} has no port, and to ask a nameserver for it takes dnspython: pip install 'concoord_ray[dns]', "
-            f"or give host:port."
-        ) from error
-    where = os.environ.get(_NAMESERVER_VARIABLE)
-    if not where:
-        return resolver
-    address = Address.parse(where, _DNS_PORT)
-    if not _is_numeric(address.host):
-        raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")
-    own = resolver.Resolver(configure=False)
-    own.nameservers, own.port = [address.host], address.port
-    return own
-
-
-def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
-    """Return the records of a name, which may be none. Raises OSError if no nameserver answers."""
-    module = importlib.import_module("dns.resolver")
-    try:
-        return list(resolver.resolve(name, kind))
-    except (module.NXDOMAIN, module.NoAnswer):
-        return []
-    except importlib.import_module("dns.exception").DNSException as error:
-        reason = str(error).partition(";")[0]  # Only the first server's: the list may be long.
-        raise OSError(f"no nameserver tells of {name}: {reason}") from error
-
-
-def _is_numeric(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-# The replicated list of endpoints.
-
-
-class Served(NamedTuple):
-    """An address where tickets are served, and the object that they are for ("" for none).
-
-    With a ``domain`` it is the address of a nameserver for that domain.
-    """
-
-    host: str
-    port: int
-    object_name: str = ""
-    domain: str = ""
-
-
-class _Leased(Primitive):
-    """The addresses that each session serves."""
-
-    def __init__(self) -> None:
-        self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
-
-    def release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``."""
-        self.served.pop(scope, None)
-
-
-class Endpoints:
-    """The replicated list of the addresses where an ensemble serves tickets, and of its nameservers.
-
-    Members listen on ports that change with every restart; clients that come by name need the fixed addresses of the
-    terminals (``concoord replica -a HOST -p PORT``). Each terminal keeps its address listed by a ``Listing``. The list
-    is a replicated object in the ensemble itself. An address is removed when the session of its terminal ends: at once
-    if the process is seen to die, within ``session_ttl_s`` otherwise.
-    """
-
-    def __init__(self) -> None:
-        self._leased = _Leased()
-
-    def __repr__(self) -> str:
-        return f"<Endpoints {', '.join(f'{each.host}:{each.port}' for each in self.listed())}>"
-
-    def add(self, host: str, port: int, object_name: str, domain: str = "") -> None:
-        """List an address until the caller's session ends. Safe to repeat."""
-        call = current()
-        self._leased.served.setdefault(call.owner.scope, {})[host, port] = Served(host, port, object_name, domain)
-        call.effects.holds(call.owner.scope, self._leased)
-
-    def remove(self, host: str, port: int) -> None:
-        """Remove an address that the caller's own session has listed."""
-        self._leased.served.get(current().owner.scope, {}).pop((host, port), None)
-
-    @readonly
-    def listed(self) -> list[Served]:
-        """Return every address once, in order. If two sessions list the same one, the later entry counts."""
-        latest = {place: each for served in self._leased.served.values() for place, each in served.items()}
-        return [latest[place] for place in sorted(latest)]
-
-    @readonly
-    def has(self, host: str, port: int, object_name: str, domain: str = "") -> bool:
-        """Return whether the caller's own session lists exactly this."""
-        served = self._leased.served.get(current().owner.scope, {})
-        return served.get((host, port)) == Served(host, port, object_name, domain)
-
-
-class Listing:
-    """Keeps one address listed until ``close``, or until this process ends.
-
-    ``client`` returns this process's client of the ensemble, which may be another one after a recovery. A thread checks
-    every two seconds, so that the address is listed again after the session was lost.
-    """
-
-    def __init__(
-        self, client: Callable[[], Client], host: str, port: int, object_name: str = "", domain: str = ""
-    ) -> None:
-        """``host`` is an IP address that clients can dial. Raises ConfigurationError for any other."""
-        try:
-            is_dialable = not ipaddress.ip_address(host).is_unspecified
-        except ValueError:
-            is_dialable = False
-        if not is_dialable:
-            raise ConfigurationError(f"host={host!r}: list an IP address that clients can dial.")
-        self._client = client
-        self._served = Served(host, port, object_name, domain)
-        self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name=f"concoord-listing-{port}", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Remove the address from the list. If the ensemble does not answer in time, it goes when the session ends."""
-        self._is_closed.set()
-        self._thread.join(_CALL_TIMEOUT_S)
-        try:
-            client = self._client()
-            _call(client, _find(client), "remove", *self._served[:2])
-        except ConcoordError as error:
-            logger.info("%s:%d stays listed until the session ends: %s", *self._served[:2], error)
-
-    def _keep(self) -> None:
-        failures = 0
-        while not self._is_closed.is_set():
-            try:
-                client = self._client()
-                info = _create(client)
-                if not _call(client, info, "has", *self._served):
-                    _call(client, info, "add", *self._served)
-                failures = 0
-            except ConcoordError as error:
-                failures += 1
-                if failures == _TELL_AFTER:
-                    logger.warning("%s:%d is not listed in its ensemble, trying again: %s", *self._served[:2], error)
-            self._is_closed.wait(_LOOK_AGAIN_S)
-
-
-def find_endpoints(client: Client) -> list[Served]:
-    """Return where the ensemble serves tickets now, and its nameservers. Linearizable.
-
-    Raises ``ConcoordError`` if nobody answers in time.
-    """
-    try:
-        served: list[Served] = _call(client, _find(client), "listed")
-    except NoSuchObject:  # Nothing was ever listed.
-        if client.is_gone:
-            raise
-        return []
-    return served
-
-
-def _find(client: Client) -> ObjectInfo:
-    info: ObjectInfo = client.call(Lookup(NAME), readonly=True, timeout_s=_CALL_TIMEOUT_S)
-    return info
-
-
-def _create(client: Client) -> ObjectInfo:
-    """Return the list, after creating it if it does not exist."""
-    try:
-        return _find(client)
-    except NoSuchObject:
-        if client.is_gone:
-            raise
-    encoded = encode_class(Endpoints)
-    class_id = hashlib.blake2b(encoded, digest_size=16).digest()
-    creation = Create(
-        name=NAME,
-        get_if_exists=True,
-        class_id=class_id,
-        class_name=Endpoints.__name__,
-        cls=encoded,
-        methods=method_flags(Endpoints),
-        args=encode_arguments((), {}),
-        owner=_OWNER,
-        origin=f"{Endpoints.__module__}.{Endpoints.__qualname__}",
-        about=About(class_id),
-    )
-    info: ObjectInfo = client.call(creation, timeout_s=_CALL_TIMEOUT_S)
-    return info
-
-
-def _call(client: Client, info: ObjectInfo, method: str, *args: Any) -> Any:
-    flags = MethodFlag(info.methods[method])
-    return client.call(
-        Call(info.object_id, method, _OWNER, encode_arguments(args, {})),
-        readonly=bool(flags & MethodFlag.READONLY),
-        timeout_s=_CALL_TIMEOUT_S,
-        flags=flags,
-    )

@@ -1,0 +1,87 @@
+"""Resolve the address of an ensemble, "host:port" or a domain, to the addresses of its endpoints."""
+
+from __future__ import annotations
+
+import importlib
+import ipaddress
+import os
+import socket
+from typing import Any
+
+from concoord_ray.errors import (
+    ConfigurationError,
+)
+from concoord_ray.net.handshake import Address
+
+DEFAULT_PORT = 14000
+_DNS_PORT = 53
+#: The nameserver to ask for domains, as "host:port", instead of those of this machine.
+_NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
+
+
+def numeric(host: str, port: int) -> list[str]:
+    """Return the numeric addresses of a host. Raises OSError."""
+    found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    return [str(each[4][0]) for each in found]
+
+
+def resolve(part: str) -> list[Address]:
+    """Return the endpoints that one part of ``where`` names. Raises OSError if a lookup fails for now."""
+    address = Address.parse(part, DEFAULT_PORT)
+    if part.endswith(f":{address.port}") or part == "localhost" or _is_numeric(address.host):
+        return [address]
+    resolver = _resolver(part)
+    found = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
+    ordered = sorted(found, key=lambda each: (each.priority, -each.weight))
+    named = [(each.target.to_text(omit_final_dot=True), each.port) for each in ordered] or [(part, DEFAULT_PORT)]
+    endpoints = []
+    for name, port in named:
+        hosts = [each.address for kind in ("A", "AAAA") for each in _look_up(resolver, name, kind)]
+        endpoints += [Address(host, port) for host in hosts or [name]]  # Names without records may be in /etc/hosts.
+    return endpoints
+
+
+def _resolver(domain: str) -> Any:
+    """Return a resolver for the nameservers of this machine, or for that of ``CONCOORD_NAMESERVER``."""
+    try:
+        resolver = importlib.import_module("dns.resolver")
+    except ImportError as error:
+        raise ConfigurationError(
+            f"{domain!r} has no port, and to ask a nameserver for it takes dnspython: pip install 'concoord_ray[dns]', "
+            f"or give host:port."
+        ) from error
+    where = os.environ.get(_NAMESERVER_VARIABLE)
+    if not where:
+        return resolver
+    address = Address.parse(where, _DNS_PORT)
+    if not _is_numeric(address.host):
+        raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")
+    own = resolver.Resolver(configure=False)
+    own.nameservers, own.port = [address.host], address.port
+    return own
+
+
+def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
+    """Return the records of a name, which may be none. Raises OSError if no nameserver answers."""
+    module = importlib.import_module("dns.resolver")
+    try:
+        return list(resolver.resolve(name, kind))
+    except (module.NXDOMAIN, module.NoAnswer):
+        return []
+    except importlib.import_module("dns.exception").DNSException as error:
+        reason = str(error).partition(";")[0]  # Only the first server's: the list may be long.
+        raise OSError(f"no nameserver tells of {name}: {reason}") from error
+
+
+def _is_numeric(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach a numeric address."""
+    address: Any = ipaddress.ip_address(host.partition("%")[0])
+    return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)
