@@ -35,7 +35,9 @@ from concoord_ray.errors import (
     OutcomeUnknown,
     Overloaded,
     ProtocolViolation,
+    Quarantined,
     QuorumLost,
+    ResultTooLarge,
     SessionExpired,
     ShutDown,
     StorageCorrupt,
@@ -46,7 +48,7 @@ from concoord_ray.errors import (
 
 if TYPE_CHECKING:
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated
+    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated, upgrade
     from concoord_ray.determinism import NondeterminismWarning
     from concoord_ray.ensemble import (
         Ensemble,
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
         list_objects,
         ps,
         recover,
+        resume,
         shutdown,
         status,
     )
@@ -143,11 +146,13 @@ __all__ = [
     "Pinger",
     "PriorityQueue",
     "ProtocolViolation",
+    "Quarantined",
     "Queue",
     "QuorumLost",
     "RLock",
     "RWLock",
     "ReplicatedClass",
+    "ResultTooLarge",
     "Semaphore",
     "SessionExpired",
     "Set",
@@ -175,9 +180,11 @@ __all__ = [
     "readonly",
     "recover",
     "replicated",
+    "resume",
     "shutdown",
     "status",
     "takes",
+    "upgrade",
     "when",
 ]
 
@@ -187,13 +194,14 @@ __all__ = [
 _HOMES = {
     name: module
     for module, *names in (
-        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated"),
+        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated", "upgrade"),
         ("determinism", "NondeterminismWarning"),
         (
             "ensemble",
             "Ensemble",
             "backup",
             "delete",
+            "resume",
             "get",
             "init",
             "inspect",

@@ -86,8 +86,7 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     counter = here.create(Counter).object_id
     for _ in range(50):
         here.client.call(calling(counter, "increment"))
-    executor = here.roles[Role.REPLICA, 0]._apply_thread._executor
-    (session,) = executor._sessions.values()
+    (session,) = here.state()._sessions.values()
     assert len(session.answers) < 5
 
 
@@ -96,8 +95,7 @@ def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
     permits = here.create(Semaphore, 100).object_id
     for _ in range(20):
         here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
-    (session,) = here.roles[Role.REPLICA, 0]._apply_thread._executor._sessions.values()
-    until(lambda: not session.answers)
+    until(lambda: not any(session.answers for session in here.state()._sessions.values()))
 
 
 def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(

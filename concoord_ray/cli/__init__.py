@@ -30,11 +30,13 @@ SUBCOMMANDS = {
     "ls": "operate",
     "ps": "operate",
     "inspect": "operate",
+    "resume": "operate",
     "resize": "operate",
     "backup": "operate",
     "recover": "operate",
     "kill-session": "operate",
     "shutdown": "operate",
+    "upgrade": "upgrade",
     "web": "web",
 }
 #: Modules that only some commands need: the name of the package, and what to install for it.

@@ -47,6 +47,7 @@ from concoord_ray.errors import (
     NoSuchObject,
     OutcomeUnknown,
     Overloaded,
+    ProtocolViolation,
     SessionExpired,
 )
 from concoord_ray.net.handshake import Address
@@ -320,6 +321,10 @@ class Caller(LeaderClient):
 
     def _was_refused(self, call: PendingCall, reply: Reply) -> None:
         """Retry a call that has had no effect and may succeed later. End any other."""
+        if call.readonly and type(call.command) is Call and is_refused_as(reply, ProtocolViolation):
+            call.readonly, call.entry = False, None  # After an upgrade its method is no longer ``@readonly``.
+            self._send(call)
+            return
         may_retry = False
         if is_refused_as(reply, SessionExpired):
             may_retry = self._expired(call, reply) and not call.session

@@ -18,8 +18,8 @@ import msgspec
 from concoord_ray.rsm.codec import said
 from concoord_ray.rsm.command import ObjectInfo
 from concoord_ray.rsm.context import current, is_out_of_memory
+from concoord_ray.rsm.pickling import ADDRESS
 from concoord_ray.rsm.sessions import Session
-from concoord_ray.rsm.snapshot import ADDRESS
 from concoord_ray.rsm.wait_queue import Held, Primitive, Waiter
 
 #: Most holders and waiters in one answer.
@@ -131,6 +131,11 @@ class ObjectReport:
     use: ObjectUse
     #: Reason why it cannot be in a snapshot, as far as can be seen here; else empty.
     fault: str = ""
+
+    @property
+    def version(self) -> int:
+        """1 at first, and one more with each upgrade."""
+        return self.info.version
 
 
 #: Reports are sent as MessagePack: pickling them takes ten times as long.

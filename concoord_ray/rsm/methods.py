@@ -10,7 +10,7 @@ from types import FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.rsm.command import Help, MethodFlag, Parameter
+from concoord_ray.rsm.command import Help, MethodFlag, ObjectInfo, Parameter
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _T_co = TypeVar("_T_co", covariant=True)
@@ -421,3 +421,9 @@ def _takes_command(method: Callable[..., Any]) -> bool:
         return COMMAND in inspect.signature(method).parameters
     except (TypeError, ValueError):  # A builtin without a signature.
         return False
+
+
+def no_method(info: ObjectInfo, method: str) -> AttributeError:
+    """Return the error for a method that an object does not have."""
+    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}")

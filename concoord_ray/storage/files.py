@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOCK_NAME = "lock"
+#: An empty file that a replica creates once the first view is decided.
+HAS_BEGUN = "executing"
 #: How long to wait while other processes have all directories: one that was told to end may take a moment.
 _PATIENCE_S = 2.0
 _LOOK_AGAIN_S = 0.1
@@ -259,7 +261,7 @@ def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | 
 
 
 class FileHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it; no other can read it."""
+    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it."""
 
     ensemble: str
     slot: int
@@ -471,8 +473,9 @@ class SnapshotFiles:
             )
         if header.python != sys.version_info.minor:
             raise StorageError(
-                f"{path} was written by Python 3.{header.python}; what it holds can be read by that version alone, and "
-                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had."
+                f"{path} was written by Python 3.{header.python}; the log may hold code for that version alone, and "
+                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had. To change it, "
+                f"take a backup there, and recover from the backup here."
             )
 
 

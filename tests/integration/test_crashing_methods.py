@@ -1,9 +1,7 @@
-"""A method that ends its process: it kills every replica, and the status names it."""
+"""A method that ends its process: its object is quarantined, and all others go on."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,16 +11,15 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray import ConcoordError, EnsembleStatus
-from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
+from concoord_ray import EnsembleStatus
+from concoord_ray.cli.operate import _names, _names_as_text
+from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_all_alive, await_full_strength, await_restart, kill, leader
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
 
 NAME = "deadly"
-#: Some six restarts, each of which takes Ray a second, and an election each.
-NAMED_WITHIN_S = 90.0
 
 
 class BombState:
@@ -35,9 +32,6 @@ class BombState:
         self.calls += 1
         return self.calls
 
-    def idle(self) -> None:
-        """Do nothing."""
-
     def explode(self) -> None:
         os._exit(1)
 
@@ -46,17 +40,13 @@ class BombState:
         return self.count()
 
 
+class DefusedState(BombState):
+    def explode(self) -> None:
+        self.calls += 100
+
+
 def bomb(name: str) -> Any:
     return concoord.replicated(determinism="ignore")(BombState).options(name="bomb", ensemble=name).remote()
-
-
-async def explode_among_others(deadly: Any) -> None:
-    """Make the deadly call in the middle of others in the same slot."""
-    others = [deadly.idle.options(timeout=5.0).aio() for _ in range(40)]
-    calls = (*others[:20], deadly.explode.options(timeout=5.0).aio(), *others[20:])
-    for result in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
 
 
 def faults(status: EnsembleStatus) -> list[str]:
@@ -64,23 +54,31 @@ def faults(status: EnsembleStatus) -> list[str]:
 
 
 @pytest.mark.parametrize("is_stored", [False, True], ids=["in-memory", "stored"])
-def test_status_names_a_method_that_kills_its_process_and_recover_skips_the_call(
+def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgraded(
     own_ensemble: MakeEnsemble, tmp_path: Path, is_stored: bool
 ) -> None:
-    own_ensemble(NAME, session_ttl_s=5.0, **({"storage": str(tmp_path)} if is_stored else {}))
-    deadly = bomb(NAME)
-    assert [deadly.count() for _ in range(50)] == list(range(1, 51))
-    with contextlib.suppress(ConcoordError):
-        asyncio.run(explode_among_others(deadly))
-    (fault, *_) = until(lambda: faults(concoord.status(NAME)), NAMED_WITHIN_S)
-    assert "In it: BombState.explode of object 1 ('bomb'). " in fault
-    assert "recover()" in fault
-    # Every replica reaches the slot, and stops there instead of dying as fast as Ray restarts it.
-    until(lambda: len(faults(concoord.status(NAME))) == 3, NAMED_WITHIN_S)
-    concoord.recover(NAME, timeout_s=INIT_TIMEOUT_S)
-    again = concoord.get("bomb", ensemble=NAME)
-    assert again.count() == 51, "acknowledged calls are lost"
-    assert faults(await_full_strength(NAME)) == []
+    settings: dict[str, Any] = {"storage": str(tmp_path)} if is_stored else {}
+    own_ensemble(NAME, **settings)
+    deadly, good = bomb(NAME), concoord.Counter.options(name="good", ensemble=NAME).remote()
+    assert [(deadly.count(), good.increment()) for _ in range(50)][-1] == (50, 50)
+    victim = leader(await_all_alive(NAME))
+    with ThreadPoolExecutor(1) as pool:
+        call = pool.submit(deadly.explode)
+        assert good.getvalue() == 50
+        kill(victim)
+        with pytest.raises(concoord.Quarantined, match=r"BombState\.explode ended its process"):
+            call.result(60)
+    if is_stored:
+        concoord.shutdown(NAME)
+        own_ensemble(NAME, **settings)
+    assert good.increment() == 51
+    assert _names_as_text(_names(NAME)) == "bomb  (quarantined)\ngood"
+    assert concoord.resume(deadly).count() == 51
+    with pytest.raises(concoord.Quarantined):
+        deadly.explode()
+    concoord.upgrade(deadly, concoord.replicated(determinism="ignore")(DefusedState)).explode()
+    assert deadly.count() == 152
+    assert await_full_strength(NAME).quarantined == ()
 
 
 def test_a_method_is_not_blamed_when_its_replica_is_killed_twice(own_ensemble: MakeEnsemble) -> None:

@@ -37,15 +37,3 @@ def test_a_slow_method_causes_no_election_and_is_shown_in_status() -> None:
     assert [r.incarnation for r in after.replicas] == [r.incarnation for r in before.replicas]
     assert slow.work(0) == 2
     until(lambda: leader(concoord.status()).executing is None)
-
-
-def test_a_method_that_becomes_slow_is_shown_in_status_and_runs_once() -> None:
-    """After quick calls the method runs on the replicas' event loops, and blocks them."""
-    once_slow = concoord.replicated(determinism="ignore")(SlowState).remote()
-    quick = 40
-    assert [once_slow.work(0) for _ in range(quick)] == list(range(1, quick + 1))
-    with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(once_slow.work, 5.0)
-        until(lambda: any(each.executing == "SlowState.work" for each in concoord.status().replicas))
-        assert call.result(60) == quick + 1
-    assert once_slow.work(0) == quick + 2

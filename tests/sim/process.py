@@ -32,9 +32,8 @@ from concoord_ray.client import gateway
 from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import apply, replica
+from concoord_ray.roles import replica, supervisor
 from concoord_ray.rsm import transfer
-from concoord_ray.rsm.codec import ChunkedBytes
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch
@@ -441,20 +440,6 @@ class _Gc(_Patched):
     def collect(self) -> None: ...
 
 
-class _Child:
-    """A forked child that works on a copy of the process's memory. The work is done at once instead."""
-
-    def __init__(self, work: Callable[[], ChunkedBytes]) -> None:
-        self._made = work()
-
-    @staticmethod
-    def is_possible() -> bool:
-        return True
-
-    def collect(self) -> ChunkedBytes:
-        return self._made
-
-
 async def _bind(host: str, port: int) -> Any:
     return Process.current.tcp.bind(Process.current)
 
@@ -470,16 +455,12 @@ _REPLACED: dict[Any, Any] = {
     queue: _Queue(queue),
     queue.SimpleQueue: SimpleQueue,
     gc: _Gc(gc),
-    apply.Child: _Child,
     links._bind: _bind,
-    #: A simulated process dies between two slots, never in one.
-    apply.find_crash_guard: lambda *_: apply.CrashGuard(),
 }
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
 _TIMES = (
-    (apply, "_QUICK_CALL_S", 0.001),
-    (apply, "_INLINE_AFTER_RUNS", 3),
+    (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),

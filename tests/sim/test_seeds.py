@@ -23,7 +23,14 @@ JOBS = 2
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("kind", "seeds"),
-    [(Kind.FULL, WHOLE), (Kind.THREADING, WHOLE), (Kind.LOCKS, WHOLE // 2), (Kind.GRANTS, WHOLE // 2)],
+    [
+        (Kind.FULL, WHOLE),
+        (Kind.THREADING, WHOLE),
+        (Kind.LOCKS, WHOLE // 2),
+        (Kind.GRANTS, WHOLE // 2),
+        (Kind.BUGS, WHOLE // 4),
+        (Kind.FLAKY, WHOLE // 4),
+    ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     summary = summarize(run_many(range(seeds), kind, JOBS), kind)
