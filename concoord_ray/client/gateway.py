@@ -1,7 +1,7 @@
 """The gateway, an actor on the caller's node: a mailbox for ``ObjectRef``s, and a watcher of local processes.
 
 No call passes through it. Ray resolves a ref, and lets it be cancelled, only if it belongs to a task. So ``.remote()``
-starts a task here that just waits (``GatewayRole.collect``), makes its call like any other, and posts the result
+makes its call like any other, starts a task here that just waits (``GatewayRole.collect``), and posts the result
 (``GatewayClient``). The caller keeps the result until the ref has resolved. If the gateway dies, Ray runs the tasks
 again, and the callers post again.
 
@@ -268,7 +268,10 @@ class GatewayClient:
         """Post the result of a call, when it has one, to the task with this key."""
         self.calls[key] = call
         self._to_claim.append(key)
-        call.on_end = lambda _: self._post(key)
+        if call.ending is None:
+            call.on_end = lambda _: self._post(key)
+        else:
+            self._post(key)
 
     def tick(self, now_s: float, *, is_busy: bool) -> None:
         """Send claims, and disconnect if this process has been idle for a while."""

@@ -95,8 +95,8 @@ class Attachment:
         # process. Nor would Ray tell a worker when others have dropped such a ref, so it would never be idle.
         return None if is_worker() else own_refs()
 
-    def gateway_ref(self, deadline_s: float | None) -> ray.ObjectRef[Any]:
-        """Return a new ref that the gateway resolves. Blocks while no gateway has promised this process to stay."""
+    def gateway(self, deadline_s: float | None) -> Any:
+        """Return the actor of this node's gateway. Blocks while no gateway has promised this process to stay."""
         client, link = self.client, self.client.caller.gateway
         began_s = time.monotonic()
         ask_at_s = began_s
@@ -115,8 +115,7 @@ class Attachment:
             time.sleep(_POLL_S)
         if member is None or member != self._gateway[0]:
             self._gateway = member, gateway_on(self.plan, self.node_id)
-        ref: ray.ObjectRef[Any] = self._gateway[1].collect.remote()
-        return ref
+        return self._gateway[1]
 
     def _start_gateway(self) -> None:
         if self.is_usable() and threading.main_thread().is_alive():

@@ -244,9 +244,9 @@ def on_end(
     Without it: ``dropped`` is never called. What a call has acquired whose ObjectRef was dropped is held until the
     process ends.
     """
-    add = _find("ray._private.worker", _ADD_DROPPED)
+    add = None if dropped is None else _find("ray._private.worker", _ADD_DROPPED)
     on_completed = getattr(ref, "_on_completed", None)
-    if add is None or on_completed is None:
+    if on_completed is None or (dropped is not None and add is None):
         ref.future().add_done_callback(lambda future: ended(future.exception()))
         return
     has_ended = False
@@ -259,7 +259,7 @@ def on_end(
         ended(error if isinstance(error, ray.exceptions.RayError) else None)
 
     on_completed(complete)
-    if dropped is not None:
+    if dropped is not None and add is not None:
         add(ref, lambda _: None if has_ended else dropped())
 
 

@@ -96,7 +96,13 @@ def _by_gateway(
     finished: Callable[[], None],
 ) -> ray.ObjectRef[Any]:
     client, caller = attachment.client, attachment.client.caller
-    ref = attachment.gateway_ref(None if call.flags & GIVES_BACK else call.deadline_s)
+    gateway = attachment.gateway(None if call.flags & GIVES_BACK else call.deadline_s)
+    if arguments:
+        client.on_loop(caller.set_timer, call)
+        _begin_with_values(client, call, arguments, handles)
+    else:
+        client.begin(call)  # First, so that the leader works while Ray does.
+    ref: ray.ObjectRef[Any] = gateway.collect.remote()
     key = ref.task_id().hex()
 
     def resolved(error: BaseException | None) -> None:
@@ -108,11 +114,6 @@ def _by_gateway(
         finished()
 
     client.on_loop(caller.gateway.add, key, call)
-    if arguments:
-        client.on_loop(caller.set_timer, call)
-        _begin_with_values(client, call, arguments, handles)
-    else:
-        client.on_loop(caller.begin, call)
     on_end(ref, resolved, partial(client.on_loop, caller.drop, call) if call.flags & _TAKES else None)
     return ref
 

@@ -294,7 +294,7 @@ class Calls:
         session = self._sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
             self._was_idle[session.id] = not (session.holdings or session.parked or self._frozen_with_holders)
-            if len(self._was_idle) > ENDED_SESSIONS:
+            if len(self._was_idle) > self._config.max_sessions:
                 del self._was_idle[next(iter(self._was_idle))]
             self._end(session)
         if entry.seq:
