@@ -156,8 +156,8 @@ class Method(Generic[P, R]):
         """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
 
         A call that acquires something, as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef is
-        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. What is granted within about
-        a millisecond of that remains the caller's, since it may have seen that the ref was ready. An ``await`` that is
+        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. What is granted before Ray
+        has reported that remains the caller's, since it may have seen that the ref was ready. An ``await`` that is
         cancelled keeps Ray's reference until the call has ended; so does a version of Ray that does not report lost
         references. ``options(timeout=...)`` and ``asyncio.wait_for(handle.method.aio(...), ...)`` are exact.
         """

@@ -48,6 +48,7 @@ from concoord_ray.errors import (
     OutcomeUnknown,
     Overloaded,
     ProtocolViolation,
+    ResultTooLarge,
     SessionExpired,
 )
 from concoord_ray.net.handshake import Address
@@ -337,7 +338,7 @@ class Caller(LeaderClient):
             self.open_session()
             return
         call.end(reply)
-        may_be_granted = is_refused_as(reply, FrameTooLarge) or is_refused_as(reply, OutcomeUnknown)
+        may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
         if may_be_granted and not call.flags & GIVES_BACK:
             self.cancel(call)
         else:
