@@ -48,7 +48,14 @@ from concoord_ray.errors import (
 
 if TYPE_CHECKING:
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import ArgumentsIgnored, EditedClassWarning, ReplicatedClass, replicated, upgrade
+    from concoord_ray.decorator import (
+        ArgumentsIgnored,
+        EditedClassWarning,
+        LibraryMismatch,
+        ReplicatedClass,
+        replicated,
+        upgrade,
+    )
     from concoord_ray.determinism import NondeterminismWarning
     from concoord_ray.ensemble import (
         Ensemble,
@@ -127,6 +134,7 @@ __all__ = [
     "FrameTooLarge",
     "Handle",
     "JobManager",
+    "LibraryMismatch",
     "LifoQueue",
     "Lock",
     "Log",
@@ -194,7 +202,15 @@ __all__ = [
 _HOMES = {
     name: module
     for module, *names in (
-        ("decorator", "ArgumentsIgnored", "EditedClassWarning", "ReplicatedClass", "replicated", "upgrade"),
+        (
+            "decorator",
+            "ArgumentsIgnored",
+            "EditedClassWarning",
+            "LibraryMismatch",
+            "ReplicatedClass",
+            "replicated",
+            "upgrade",
+        ),
         ("determinism", "NondeterminismWarning"),
         (
             "ensemble",

@@ -8,6 +8,7 @@ methods and elsewhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``M
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import inspect
 import sys
@@ -20,8 +21,10 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgspec
 
 from concoord_ray.client.calls import current_owner
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
+from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
+from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
 from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, get, init
 from concoord_ray.errors import ConfigurationError
@@ -98,6 +101,7 @@ class ReplicatedClass(Generic[P, H_co]):
         attachment = attach_or_init(self._ensemble)
         given = resolved(args, kwargs)
         creation = self._creation(*given)
+        _warn_of_libraries(attachment, self._cls)
         info: ObjectInfo = attachment.client.call(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
@@ -106,6 +110,8 @@ class ReplicatedClass(Generic[P, H_co]):
         attachment = attachment_to(self._ensemble)
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given)
+        if _compared.get(self._cls) != attachment.plan.run_id:
+            await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
         info: ObjectInfo = await attachment.client.call_async(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
@@ -293,6 +299,25 @@ def _warn(text: str, category: type[Warning]) -> None:
     warnings.warn(text, category, stacklevel=depth)
 
 
+class LibraryMismatch(UserWarning):
+    """A replicated class uses a library that the members lack, or have in another version than this process."""
+
+
+#: The run whose libraries were last compared with those of each class.
+_compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
+    plan = attachment.plan
+    if _compared.get(cls) != plan.run_id and not is_forked() and (found := differing_libraries(plan, cls)):
+        text = (
+            f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
+            f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."
+        )
+        _warn(text, LibraryMismatch)
+    _compared[cls] = plan.run_id
+
+
 class ArgumentsIgnored(UserWarning):
     """``get_if_exists=True`` found an object that was created with other arguments; it stays as it is."""
 
@@ -451,9 +476,10 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
 
 
 def attach_or_init(ensemble: str) -> Attachment:
-    """Return the attachment to an ensemble; start it with default settings if it does not exist."""
+    """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
     found = find_attachment(ensemble)
     if found is None:
+        check_implicit_start(ensemble)
         init(ensemble)
         found = attachment_to(ensemble)
     return found

@@ -24,6 +24,7 @@ from concoord_ray.paxos.messages import (
     SnapshotChunk,
     SnapshotComing,
     SnapshotPull,
+    TakeOver,
 )
 from concoord_ray.roles.directory import AskDirectory, Directory, Report
 from concoord_ray.rsm.command import (
@@ -84,7 +85,7 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 
 
 WireMessage = Union[
-    P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following,
+    P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
     Report, Directory, AskDirectory, Watch, Post, Claim, Serving, ShuttingDown,

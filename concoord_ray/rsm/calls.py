@@ -20,6 +20,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.paxos.membership import Size
 from concoord_ray.rsm.command import (
+    NO_SLOT_AFTER,
     Cancel,
     CancelResult,
     Entry,
@@ -83,6 +84,16 @@ _SMALL_BYTES = 1 << 10
 _MOST_CROWDED = 1000
 
 
+class Expiry(msgspec.Struct, frozen=True):
+    """A session that has ended because its process died or was silent, and how much it held and waited for."""
+
+    session: int
+    process: str
+    has_died: bool
+    holds: int
+    waiters: int
+
+
 class Applied(msgspec.Struct, array_like=True, gc=False):
     """The results of applying slots."""
 
@@ -101,6 +112,11 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: Sessions opened or given a new lease, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
+    #: For monitoring: the number of parked calls, how long each wait and hold took that has ended, and the expiries.
+    waiters: int = 0
+    waited_s: list[float] = []
+    held_s: list[float] = []
+    expired: list[Expiry] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
     #: The verdicts that these slots carry, and whether one came after calls had run that it skips.
@@ -171,6 +187,7 @@ class Calls:
         """Return the results of the slots applied since the last call."""
         applied, self._applied = self._applied, Applied()
         applied.next_slot, applied.time_ns = self.next_slot, self.time_ns
+        applied.waiters = self._parked
         if self._may_have_timers:
             applied.next_deadline_ns = self._timers.next_deadline_ns()
             self._may_have_timers = applied.next_deadline_ns is not None
@@ -296,6 +313,8 @@ class Calls:
             self._was_idle[session.id] = not (session.holdings or session.parked or self._frozen_with_holders)
             if len(self._was_idle) > self._config.max_sessions:
                 del self._was_idle[next(iter(self._was_idle))]
+            has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
+            self._applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
             self._end(session)
         if entry.seq:
             self._applied.replies.append(as_reply(entry, value(None)))
@@ -394,7 +413,10 @@ class Calls:
         return self._objects.group(primitive.object_id) is not None
 
     def _unpark(self, session: Session, seq: int) -> None:
-        session.parked.pop(seq).deadline_ns = None
+        waiter = session.parked.pop(seq)
+        waiter.deadline_ns = None
+        if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
+            self._applied.waited_s.append((self.time_ns - waiter.parked_at_ns) / 1e9)
         self._parked -= 1
 
     def _own_context(self) -> CallContext:
@@ -528,6 +550,10 @@ class Calls:
             held.pop(primitive, None)
             if not held:
                 del session.holdings[scope]
+
+    def released(self, since_ns: int) -> None:
+        """See ``Effects``."""
+        self._applied.held_s.append((self.time_ns - since_ns) / 1e9)
 
     def describe(self, session: int) -> str:
         """See ``Effects``."""

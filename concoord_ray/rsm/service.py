@@ -400,6 +400,15 @@ class Service:
     def _may_stamp(self) -> bool:
         return self.replica.leader.has_window(self._config.max_slots_in_flight)
 
+    @property
+    def n_sessions(self) -> int:
+        """The number of open sessions."""
+        return len(self._leases)
+
+    def age_s(self, stamp_ns: int, now_s: float) -> float:
+        """Return the time since this leader stamped a slot."""
+        return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
+
     def crowded(self, client: Member) -> None:
         """Make no results for the client until it has room: its connection is full."""
         self._crowded.add(client)
@@ -448,6 +457,8 @@ class Service:
         """Handle a message from a client or gateway."""
         if not self.replica.leader.is_leading:
             self._tell_standing(client)
+            if type(message) is KeepAlive and message.session == 0:
+                self.replica.probed(now_s)
         elif type(message) is Request or type(message) is Read:
             self._receive_call(client, message, now_s)
         elif isinstance(message, KeepAlive) and self._keeps(message.session, now_s):
