@@ -63,7 +63,7 @@ def test_one_module_uses_private_attributes_of_ray() -> None:
         for where, node in nodes("")
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
-    assert users == {"concoord_ray/cluster/ray_private.py"}
+    assert users == {"concoord_ray/ray_private.py"}
 
 
 def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:

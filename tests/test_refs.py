@@ -14,8 +14,9 @@ from typing import Any, cast
 import pytest
 import ray
 
+from concoord_ray import ray_private
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.cluster import lifelines, ray_private
+from concoord_ray.cluster import lifelines
 from concoord_ray.cluster.refs import _is_unseen
 from concoord_ray.ensemble import delete
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost

@@ -27,8 +27,8 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray import ensemble
-from concoord_ray.cluster import members, ray_private, records
+from concoord_ray import ensemble, ray_private
+from concoord_ray.cluster import members, records
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import count_nodes

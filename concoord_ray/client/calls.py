@@ -358,8 +358,13 @@ class RayTasks(Protocol):
         """Return whether this task runs. Any thread may call it."""
 
 
-#: Set by ``cluster.attachment`` in processes that run tasks.
 ray_tasks: RayTasks | None = None
+
+
+def name_callers_by(tasks: RayTasks) -> None:
+    """Name the callers in this process, a worker of Ray, after their tasks."""
+    global ray_tasks  # noqa: PLW0603
+    ray_tasks = tasks
 
 
 def is_task_running(name: str) -> bool:
@@ -387,7 +392,7 @@ def current_owner() -> str:
 
     An owner is to a replicated lock what a thread is to one of ``threading``: a session (added by the ensemble) plus
     this name. It is made of the thread, by a number that is never used again; the asyncio task, if there is one; and
-    the plain Ray task, if there is one (see ``cluster.ray_private``).
+    the plain Ray task, if there is one (see ``ray_private``).
     """
     name = _thread.name
     if not name:

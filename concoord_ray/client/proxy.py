@@ -12,7 +12,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import importlib
 import os
 import re
 import socket
@@ -24,7 +23,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
-from concoord_ray.client.calls import current_owner
+from concoord_ray.client.calls import current_owner, name_callers_by
 from concoord_ray.client.client import Client
 from concoord_ray.client.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -144,7 +143,10 @@ def _until_s(timeout_s: float | None) -> float:
 def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        importlib.import_module("concoord_ray.cluster.attachment").name_callers()
+        from concoord_ray import ray_private  # noqa: PLC0415
+
+        if ray_private.is_worker():
+            name_callers_by(ray_private.TASKS)
     with _lock:
         for key, known in list(_connections.items()):
             if known.client.is_gone:

@@ -29,7 +29,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 from concoord_ray.cluster import records
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.ray_private import draining_nodes
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageError
@@ -39,6 +38,7 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
+from concoord_ray.ray_private import draining_nodes
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.node import exit_broken
 from concoord_ray.storage.durable import retire_data

@@ -27,12 +27,12 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery
 from concoord_ray.cluster.environment import gateway_on
-from concoord_ray.cluster.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
-from concoord_ray.cluster.ray_private import worker_id as ray_worker_id
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
+from concoord_ray.ray_private import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
 from concoord_ray.rsm.command import Command
 
@@ -272,7 +272,7 @@ def _forget_in_child() -> None:
 def name_callers() -> None:
     """Name the callers in this process after their Ray tasks, if it runs any: a driver never does."""
     if is_worker():
-        calls.ray_tasks = TASKS
+        calls.name_callers_by(TASKS)
 
 
 name_callers()  # The first call of a task must have its name.

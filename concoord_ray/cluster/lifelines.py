@@ -17,8 +17,8 @@ from weakref import WeakSet
 from concoord_ray.client.calls import GIVES_BACK, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.cluster.attachment import Attachment, attachments
-from concoord_ray.cluster.ray_private import before_disconnect, counts_references, new_token
 from concoord_ray.errors import QuorumLost
+from concoord_ray.ray_private import before_disconnect, counts_references, new_token
 from concoord_ray.rsm.command import OWN, Hold, Keep, Keeping, Reply
 
 logger = logging.getLogger(__name__)

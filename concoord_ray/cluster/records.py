@@ -27,9 +27,9 @@ from typing import NamedTuple
 import msgspec
 
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.cluster.ray_private import records
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role, View
+from concoord_ray.ray_private import records
 from concoord_ray.roles.directory import Boot
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.

@@ -17,8 +17,8 @@ import ray
 from concoord_ray.client.calls import GIVES_BACK, PARKS, EncodedError, PendingCall, for_reader, portable
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment
-from concoord_ray.cluster.ray_private import OwnRefs, on_end
 from concoord_ray.errors import ConcoordError, FrameTooLarge, OutcomeUnknown
+from concoord_ray.ray_private import OwnRefs, on_end
 from concoord_ray.roles.wire import Result
 from concoord_ray.rsm.codec import encode, encode_exception
 from concoord_ray.rsm.command import PLAIN, Call, MethodFlag, Outcome, Reply

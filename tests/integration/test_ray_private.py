@@ -1,4 +1,4 @@
-"""The package works on a Ray that has none of the private names that ``ray_private`` asks for."""
+"""The package works on a Ray that has none of the private names of ``ray_private`` but its key-value store."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import ray
 from ray.util.client import ray as client
 
 import concoord_ray as concoord
-from concoord_ray.cluster import ray_private
-from concoord_ray.cluster.ray_private import Records
+from concoord_ray import ray_private
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.ray_private import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Tally
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 TAKE_AWAY = '''
 import ray
 
-from concoord_ray.cluster import ray_private
+from concoord_ray import ray_private
 
 
 class Public:
@@ -40,7 +40,7 @@ class Public:
 
 
 ray_private.ray = Public()
-ray_private._find = lambda module, path: None
+ray_private._find = lambda module, path, find=ray_private._find: find(module, path) if "_kv" in module else None
 ray_private._LOOP = None
 '''
 
@@ -51,14 +51,14 @@ runpy.run_path(site)
 os.environ["PYTHONPATH"] = os.path.dirname(site) + os.pathsep + os.environ["PYTHONPATH"]
 import ray
 import concoord_ray as concoord
-from concoord_ray.cluster import ray_private
+from concoord_ray import ray_private
 
 async def awaited():
     return await counter.increment.aio()
 
 @ray.remote
 def hold(lock):
-    return lock.acquire(), os.getpid(), ray_private.is_worker(), type(ray_private.records()).__name__
+    return lock.acquire(), os.getpid(), ray_private.is_worker()
 
 ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
 concoord.init(acceptors=1, replicas=2, storage=storage, session_ttl_s=3.0, timeout_s=patience_s)
@@ -90,7 +90,7 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
     found = drivers.run(
         LIVE, connect=False, timeout_s=230, site=str(site), storage=str(tmp_path / "data"), patience_s=INIT_TIMEOUT_S
     )
-    assert found == ["1 2 3", "4", "True True _ActorRecords", "True", "5"]
+    assert found == ["1 2 3", "4", "True True", "True", "5"]
 
 
 @pytest.fixture
@@ -187,13 +187,9 @@ def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(req
     concoord.delete(after)
 
 
-@pytest.fixture(params=["internal_kv", "actors"])
-def records(request: pytest.FixtureRequest) -> Iterator[Records]:
-    """The records, in Ray's internal key-value store and without it."""
-    if request.param == "actors":
-        request.getfixturevalue("_public")
+@pytest.fixture
+def records() -> Iterator[Records]:
     found = ray_private.records()
-    assert isinstance(found, ray_private._ActorRecords) == (request.param == "actors")
     yield found
     for key in found.keys("test:"):
         found.delete(key)

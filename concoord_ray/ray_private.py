@@ -2,7 +2,7 @@
 
 Each function is one capability. Its docstring ends with "Without it:" and says what is lost on a Ray that no longer has
 the name; the function then falls back to public names, or reports that it cannot do it. A test in ``tests/integration``
-removes all these names. Elsewhere ruff refuses Ray's private modules (``TID251`` in ``pyproject.toml``), and
+removes all but the key-value store. Elsewhere ruff refuses Ray's private modules (``TID251``), and
 ``tests/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
@@ -10,7 +10,6 @@ To add a capability: look the name up with ``_find`` at each use, never at impor
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import gc
 import importlib
@@ -22,9 +21,9 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import CodeType, FrameType, GeneratorType
-from typing import Any, Protocol
+from typing import Any
 from weakref import ref
 
 import ray
@@ -339,20 +338,28 @@ def own_refs() -> OwnRefs | None:
 # Records that the whole cluster shares.
 
 
-class Records(Protocol):
+class Records:
     """A key-value store for the whole cluster, as durable as Ray's GCS. Each call asks GCS, and blocks."""
+
+    def __init__(self, get: Any, put: Any, delete: Any, keys: Any) -> None:
+        self._get, self._put, self._delete, self._keys = get, put, delete, keys
 
     def get(self, key: str) -> bytes | None:
         """Return the value of a key, None if it has none."""
+        found: bytes | None = self._get(key, namespace=_NAMESPACE)
+        return found
 
     def put(self, key: str, value: bytes, *, overwrite: bool) -> bool:
         """Set a key; without ``overwrite`` only if it has no value, atomically. Return whether it had one."""
+        return bool(self._put(key, value, overwrite=overwrite, namespace=_NAMESPACE))
 
     def delete(self, key: str) -> None:
         """Remove a key, if it exists."""
+        self._delete(key, namespace=_NAMESPACE)
 
     def keys(self, prefix: str) -> list[str]:
         """Return the keys that begin with ``prefix``."""
+        return [key.decode() for key in self._keys(prefix, namespace=_NAMESPACE)]
 
 
 def records() -> Records:
@@ -361,7 +368,7 @@ def records() -> Records:
     Raises ConfigurationError if this process is connected by Ray Client: it could read the records, but reach no
     member.
 
-    Without it: each record is a detached actor, which takes a process, and about a second to write.
+    Without it: raise ConfigurationError. Ray Serve and Ray Jobs depend on the same store.
     """
     if is_ray_client():
         raise ConfigurationError(
@@ -371,92 +378,9 @@ def records() -> Records:
         )
     names = ("_internal_kv_get", "_internal_kv_put", "_internal_kv_del", "_internal_kv_list")
     calls = [_find("ray.experimental.internal_kv", name) for name in names]
-    return _ActorRecords() if None in calls else _KeyValueRecords(*calls)
-
-
-class _KeyValueRecords:
-    """Implement ``Records`` with ``ray.experimental.internal_kv``."""
-
-    def __init__(self, get: Any, put: Any, delete: Any, keys: Any) -> None:
-        self._get, self._put, self._delete, self._keys = get, put, delete, keys
-
-    def get(self, key: str) -> bytes | None:
-        found: bytes | None = self._get(key, namespace=_NAMESPACE)
-        return found
-
-    def put(self, key: str, value: bytes, *, overwrite: bool) -> bool:
-        return bool(self._put(key, value, overwrite=overwrite, namespace=_NAMESPACE))
-
-    def delete(self, key: str) -> None:
-        self._delete(key, namespace=_NAMESPACE)
-
-    def keys(self, prefix: str) -> list[str]:
-        return [key.decode() for key in self._keys(prefix, namespace=_NAMESPACE)]
-
-
-class _ActorRecords:
-    """Implement ``Records`` with public names: a record is a detached actor called ``<key>#<version>``.
-
-    GCS gives a name only once, which makes writes atomic. It also keeps the constructor's argument, so a record
-    survives its process and its node. Overwriting starts the next version before it stops the last.
-    """
-
-    _NAMESPACE = f"{_NAMESPACE}-records"
-
-    def get(self, key: str) -> bytes | None:
-        while versions := self._versions(key):
-            with contextlib.suppress(ValueError, ray.exceptions.RayActorError):  # Overwritten, or restarting.
-                record = ray.get_actor(f"{key}#{versions[-1]}", namespace=self._NAMESPACE)
-                value: bytes = ray.get(record.value.remote())
-                return value
-        return None
-
-    def put(self, key: str, value: bytes, *, overwrite: bool) -> bool:
-        while True:
-            versions = self._versions(key)
-            if versions and not overwrite:
-                return True
-            if self._create(f"{key}#{versions[-1] + 1 if versions else 0}", value):
-                break
-        for version in versions:
-            self._kill(f"{key}#{version}")
-        return bool(versions)
-
-    def delete(self, key: str) -> None:
-        for version in self._versions(key):
-            self._kill(f"{key}#{version}")
-
-    def keys(self, prefix: str) -> list[str]:
-        return sorted({name.rpartition("#")[0] for name in self._names() if name.startswith(prefix)})
-
-    def _versions(self, key: str) -> list[int]:
-        return sorted(int(name.rpartition("#")[2]) for name in self._names() if name.rpartition("#")[0] == key)
-
-    def _names(self) -> Iterator[str]:
-        found = ray.util.list_named_actors(all_namespaces=True)
-        return (each["name"] for each in found if each["namespace"] == self._NAMESPACE)
-
-    def _create(self, name: str, value: bytes) -> bool:
-        options: dict[str, Any] = {"name": name, "namespace": self._NAMESPACE, "lifetime": "detached"}
-        try:
-            ray.remote(_Record).options(**options, num_cpus=0, max_restarts=-1).remote(value)
-        except ValueError:  # Another process was first.
-            return False
-        return True
-
-    def _kill(self, name: str) -> None:
-        with contextlib.suppress(ValueError):  # It is gone.
-            ray.kill(ray.get_actor(name, namespace=self._NAMESPACE), no_restart=True)
-
-
-class _Record:
-    """An actor that holds a value; GCS keeps it as the constructor's argument."""
-
-    def __init__(self, value: bytes) -> None:
-        self._value = value
-
-    def value(self) -> bytes:
-        return self._value
+    if None in calls:
+        raise ConfigurationError("This version of Ray has no internal key-value store: update concoord_ray.")
+    return Records(*calls)
 
 
 # The running task.
