@@ -109,7 +109,7 @@ class Method(Generic[P, R]):
         When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
         unless the method did something before it began to wait: ``Condition.wait`` has released its lock, and only its
         own argument, ``wait(timeout=...)``, takes the lock again. If there is no confirmation within
-        ``withdrawal_grace_s``, because there is no leader or a slow method delays it, OutcomeUnknown is raised: the
+        ``cancel_timeout_s``, because there is no leader or a slow method delays it, OutcomeUnknown is raised: the
         call may have been executed, or may still be.
 
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a call that waits, and has no

@@ -23,7 +23,7 @@ from concoord_ray.errors import ConfigurationError
         ({"session_ttl_s": float("nan")}, "positive number of seconds"),
         ({"election_timeout_s": float("inf")}, "positive number of seconds"),
         ({"max_sessions": 0}, "nothing would get through"),
-        ({"checkpoint_interval_slots": 0}, "nothing would get through"),
+        ({"digest_interval_slots": 0}, "nothing would get through"),
         ({"max_frame_bytes": -1}, "nothing would get through"),
         ({"max_frame_bytes": LARGEST_FRAME_BYTES + 1}, f"at most {LARGEST_FRAME_BYTES} bytes"),
         ({"placement": "spread"}, "use SPREAD"),
@@ -53,3 +53,8 @@ def test_a_page_of_the_log_fits_into_a_small_frame() -> None:
 def test_stored_settings_that_no_longer_exist_are_ignored() -> None:
     stored = msgspec.msgpack.encode({"replicas": 5, "max_kept_bytes": 1, "max_slots_in_flight": 1})
     assert msgspec.msgpack.decode(stored, type=Config) == Config(replicas=5)
+
+
+def test_settings_that_were_renamed_are_read_under_their_stored_names() -> None:
+    stored = msgspec.msgpack.encode({"withdrawal_grace_s": 7.0, "checkpoint_interval_slots": 9})
+    assert msgspec.msgpack.decode(stored, type=Config) == Config(cancel_timeout_s=7.0, digest_interval_slots=9)

@@ -29,7 +29,7 @@ ON_DIRECT_PATHS: tuple[Callable[[Any], Any], ...] = (lambda method: method(), la
 
 @pytest.fixture
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
-    with local_ensemble(monkeypatch, quorum_timeout_s=0.2, withdrawal_grace_s=0.2) as made:
+    with local_ensemble(monkeypatch, quorum_timeout_s=0.2, cancel_timeout_s=0.2) as made:
         yield made
 
 

@@ -97,7 +97,7 @@ _LOST = (
     "concoord.lease(seconds)'."
 )
 _UNCONFIRMED = (
-    "The call timed out, and the ensemble did not confirm its cancellation within withdrawal_grace_s: it may have been "
+    "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
     "executed, or may yet be. The cancellation is still retried, and releases any grant. concoord.status() shows the "
     "leader and what it is executing; check the object before a retry."
 )
@@ -181,7 +181,7 @@ class Caller(LeaderClient):
         if call.flags & GIVES_BACK:
             call.fail(self._late())
         elif entry is not None and self.requests.may_have_run(entry.session, entry.seq):
-            self._timed_out[call] = time.monotonic() + self._config.withdrawal_grace_s
+            self._timed_out[call] = time.monotonic() + self._config.cancel_timeout_s
             self._send_own(Cancel(entry.seq, timed_out=True), entry.session)
         else:
             why = f" {self.requests.absence()}" if self.requests.leader is None else ""

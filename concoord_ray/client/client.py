@@ -226,7 +226,7 @@ class Client:
         """Make a call and wait for its result. A timeout or an interrupt (Ctrl-C) cancels the call.
 
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
-        ``withdrawal_grace_s``. A call that is refused because the ensemble is overloaded is retried for a while.
+        ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
         """
         call = PendingCall(command, readonly, flags, timeout_s)
         try:

@@ -158,7 +158,7 @@ def _keep_for_child() -> None:
     holds = tuple(lifeline._hold for lifeline in tuple(_lifelines))
     for attachment in attachments() if holds else ():
         client = attachment.client
-        if not _is_heard(_keep(client, Keeping.FOR_GOOD, holds), client.boot.config.withdrawal_grace_s):
+        if not _is_heard(_keep(client, Keeping.FOR_GOOD, holds), client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 
 

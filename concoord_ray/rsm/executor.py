@@ -171,7 +171,7 @@ class Executor(Calls):
             sys.setrecursionlimit(recursion_limit)
         self.stop_sign = batch.stop_sign or self.stop_sign
         self.next_slot = slot + 1
-        if self.next_slot - self._checkpoint_slot >= self._config.checkpoint_interval_slots:
+        if self.next_slot - self._checkpoint_slot >= self._config.digest_interval_slots:
             self._digest_state()
 
     def _apply_with_verdicts(self, batch: Batch, verdicts: list[Verdict]) -> None:

@@ -12,13 +12,16 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus
 from concoord_ray.cluster import actors, records
+from concoord_ray.ray_private import draining_nodes
 from tests.integration.machines import node_of, run_apart
 from tests.integration.members import leader
 from tests.integration.nodes import SMALL_HEAD, Node, Nodes, can_mount
@@ -204,6 +207,44 @@ def returning_volumes() -> None:
         with contextlib.suppress(concoord.SessionExpired):  # This process could not renew its lease meanwhile.
             counter.getvalue()
         assert counter.getvalue() == counted
+
+
+def test_a_full_or_draining_node_gets_refs_and_no_gateway_keeps_it() -> None:
+    run_apart(node_without_members, timeout_s=600)
+
+
+def node_without_members() -> None:
+    def count(counter: Any, started: Any) -> Any:
+        if started:
+            started.touch()
+            while started.exists():  # At the latest until the test kills the node.
+                time.sleep(0.1)
+        return ray.get(counter.increment.remote(), timeout=60)
+
+    def has_gateway() -> bool:
+        return any(name.endswith(worker.id) for name in actors.all_names("default"))
+
+    with Nodes(["--labels=zone=h"], LONG_NOTICE) as cluster:
+        concoord.init(acceptors=1, replicas=1, label_selector={"zone": "h"})
+        counter = concoord.Counter.options(name="counter").remote()
+        worker = cluster.add(f"--memory={1 << 28}")
+        there = NodeAffinitySchedulingStrategy(worker.id, soft=False)
+        task = ray.remote(count).options(num_cpus=0, memory=1 << 28, scheduling_strategy=there)
+        for expected in (1, 2):
+            assert ray.get(task.remote(counter, None), timeout=120) == expected
+            say("a task that has all of the node's memory has ended")
+            until(lambda: not has_gateway())
+            say("its gateway has retired")
+        started = cluster.root / "started"
+        last = task.remote(counter, started)
+        until(started.exists)
+        worker.process.terminate()
+        until(draining_nodes)
+        started.unlink()
+        assert ray.get(last, timeout=120) == 3
+        say("a task on the draining node has ended")
+        worker.process.wait(90)
+        say("the node has ended")
 
 
 if __name__ == "__main__":

@@ -88,7 +88,7 @@ def limited(method: Any) -> list[Callable[[], Any]]:
 
 @pytest.fixture(scope="module")
 def sleeping(cluster: str) -> Iterator[str]:
-    yield concoord.init("sleeping", timeout_s=90, withdrawal_grace_s=GRACE_S, quorum_timeout_s=4.0).name
+    yield concoord.init("sleeping", timeout_s=90, cancel_timeout_s=GRACE_S, quorum_timeout_s=4.0).name
     concoord.shutdown("sleeping")
 
 

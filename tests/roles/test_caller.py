@@ -299,7 +299,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 
 def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Process) -> None:
     """Nobody would take a grant any more."""
-    grace_s = process.caller.node.boot.config.withdrawal_grace_s
+    grace_s = process.caller.node.boot.config.cancel_timeout_s
     call = process.begin()
     process.caller.time_out(call)
     process.caller.perform()
@@ -329,7 +329,7 @@ def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Proce
     with pytest.raises(CallTimeout, match="withdrawn"):
         call.result()
     process.taken()
-    process.caller.tick(time.monotonic() + process.caller.node.boot.config.withdrawal_grace_s + 1)
+    process.caller.tick(time.monotonic() + process.caller.node.boot.config.cancel_timeout_s + 1)
     assert [command for _, command in process.commands() if isinstance(command, Cancel)] == []
 
 

@@ -239,7 +239,7 @@ def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
 @SLOW
 @pytest.mark.parametrize("keeps", [True, False], ids=["state", "replies"])
 def test_divergence_without_a_majority_quarantines_one_object_of_the_class(keeps: bool) -> None:
-    with members(replicas=3, checkpoint_interval_slots=20) as here, others_unharmed(here):
+    with members(replicas=3, digest_interval_slots=20) as here, others_unharmed(here):
         bad, sibling = here.create(Buggy).object_id, here.create(Buggy).object_id
         until(lambda: min(here.applied_slots()))
         told = call(here, bad, "diverge", keeps)

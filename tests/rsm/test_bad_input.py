@@ -293,7 +293,7 @@ def test_impossible_allocations_raise_an_error(what: Callable[[], Any]) -> None:
 @pytest.mark.parametrize("make", [Opaque, NoBody, EveryAttribute, odd])
 def test_checkpoints_are_taken_of_state_that_cannot_be_inspected(make: Callable[[], Any]) -> None:
     log = Log()
-    log.executors = [Executor("here", Config(checkpoint_interval_slots=1)) for _ in log.executors]
+    log.executors = [Executor("here", Config(digest_interval_slots=1)) for _ in log.executors]
     client = log.open()
     keeper = client.create(Keeper)
     LOCAL_FUNCTION.append(make)

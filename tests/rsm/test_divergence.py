@@ -260,7 +260,7 @@ def test_successive_checkpoints_compare_all_objects() -> None:
 # Clusters with a replica whose state diverges.
 
 
-CONFIG = Config(checkpoint_interval_slots=10)
+CONFIG = Config(digest_interval_slots=10)
 
 
 class Careless:

@@ -371,7 +371,7 @@ def _config(rng: random.Random, durable: bool) -> Config:
         max_queued_commands=rng.choice((3, 1000, 1000)),
         catch_up_page_bytes=rng.choice((400, 2000, 1 << 20)),
         truncate_slots=rng.choice((5, 50, 10_000)),
-        checkpoint_interval_slots=rng.choice((7, 30)),
+        digest_interval_slots=rng.choice((7, 30)),
     )
 
 
@@ -382,7 +382,7 @@ def _whole(config: Config, rng: random.Random) -> Config:
         registries=rng.choice((1, 1, 2)),
         disk_retry_s=0.3,
         method_timeout_s=0.3,
-        withdrawal_grace_s=rng.choice((0.5, 3.0)),
+        cancel_timeout_s=rng.choice((0.5, 3.0)),
     )
 
 

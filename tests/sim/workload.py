@@ -224,7 +224,7 @@ class Thread:
         """Withdraw the call, and cancel it if that takes too long."""
         if call.ending is None:
             self._client.time_out(call)
-            patience_s = self._client.config.withdrawal_grace_s + _OWN_LOOP_S
+            patience_s = self._client.config.cancel_timeout_s + _OWN_LOOP_S
             self._client.host.after(patience_s, lambda: self._cancel(ask, call))
 
     def _cancel(self, ask: Ask, call: SimulatedCall) -> None:
