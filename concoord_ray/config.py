@@ -23,7 +23,7 @@ _MAX_INT = (1 << 63) - 1
 #: Times that must be at least this many times another, and what would happen otherwise.
 _NOT_BELOW = (
     ("session_ttl_s", 4, "heartbeat_interval_s", "live clients would expire"),
-    ("election_timeout_s", 2, "heartbeat_interval_s", "leaders that live would be deposed"),
+    ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
 )
 
 
@@ -74,7 +74,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
     method_timeout_s: float = 30.0
 
-    # Calls under way. Beyond these limits calls wait, or fail with Overloaded.
+    # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.
     max_frame_bytes: int = 64 << 20
     #: Unfinished calls of one process: of those that may wait for long, and of all others, each.
@@ -140,7 +140,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             if isinstance(value, float) and not 0 < value < math.inf:
                 raise ConfigurationError(f"{name}={value!r}: give a positive number of seconds.")
             if isinstance(value, int) and value < 1:
-                raise ConfigurationError(f"{name}={value!r}: nothing would get through; give a positive number.")
+                raise ConfigurationError(f"{name}={value!r}: give a positive number.")
             if isinstance(value, int) and value > _MAX_INT:
                 raise ConfigurationError(f"{name}={value!r}: give a number up to {_MAX_INT}.")
         if self.max_frame_bytes > LARGEST_FRAME_BYTES:

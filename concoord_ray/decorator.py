@@ -284,9 +284,9 @@ def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
         for about in (info.about, creation.about)
     )
     text = (
-        f"The object called {info.name!r} exists, and was made from another version of {creation.origin} ({theirs}) "
-        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
-        f"its state: concoord.upgrade({info.name!r}, {cls.__name__})."
+        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} "
+        f"({theirs}) than the one here ({ours}). Its methods do what the other version says. To give it the code "
+        f"here, and keep its state: concoord.upgrade({info.name!r}, {cls.__name__})."
     )
     _warn(text, EditedClassWarning)
 
@@ -346,7 +346,7 @@ def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:
     if others:
         made = ", ".join(f"{name}={info.given[name]}" for name in others)
         ignored = ", ".join(f"{name}={said[name]}" for name in others)
-        text = f"The {info.class_name} called {info.name!r} exists and was made with {made}; {ignored} is ignored."
+        text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
         _warn(text, ArgumentsIgnored)
 
 

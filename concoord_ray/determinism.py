@@ -106,11 +106,11 @@ _RULES = (
     Rule("depends on the time zone of its replica",
          "use datetime.fromtimestamp(seconds, datetime.timezone.utc), time.gmtime and calendar.timegm", """
         time: mktime localtime ctime; datetime.date: fromtimestamp; datetime.datetime: fromtimestamp/1"""),
-    Rule("draws numbers of its replica's own", "use concoord.random(), or pass the value as an argument", """
+    Rule("draws different numbers on each replica", "use concoord.random(), or pass the value as an argument", """
         random: Random/0 *; secrets: choice randbelow randbits token_bytes token_hex token_urlsafe; os: urandom;
         numpy.random: choice default_rng/0 normal permutation rand randint randn random seed shuffle uniform
         RandomState/0"""),
-    Rule("makes an id of its replica's own",
+    Rule("creates an id that differs between replicas",
          "use uuid.UUID(int=concoord.random().getrandbits(128)), or pass it as an argument", """
         uuid: uuid1 uuid4 uuid6 uuid7 getnode"""),
     Rule("holds up every call of the ensemble",
@@ -120,11 +120,11 @@ _RULES = (
         platform: node platform uname system machine release version python_version; getpass: getuser;
         threading: get_ident get_native_id current_thread"""),
     Rule("uses threads, processes or their locks",
-         "calls run one at a time and need no lock; start work where you call from", """
+         "calls run one at a time and need no lock; start work in the caller", """
         threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
         concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
         queue: Queue LifoQueue PriorityQueue SimpleQueue"""),
-    Rule("reaches out of the replicated state", "do it where you call from, and pass the result as an argument", """
+    Rule("reaches out of the replicated state", "do it in the caller, and pass the result as an argument", """
         builtins: open input breakpoint; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
         pathlib.Path: cwd exists glob home is_dir is_file iterdir mkdir open read_bytes read_text rename resolve rglob
@@ -132,21 +132,21 @@ _RULES = (
         socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
         http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
         httpx: get post put delete request Client"""),
-    Rule("calls Ray or the ensemble, and would once on every replica", "do it where you call from", """
+    Rule("calls Ray or the ensemble, and would do so on every replica", "do it in the caller", """
         ray: get put wait remote kill cancel get_actor get_runtime_context init shutdown nodes cluster_resources;
         ray.actor.ActorClass: remote; concoord_ray.ensemble: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),
-    Rule("takes a hash, which differs between replicas for texts, bytes and objects",
+    Rule("takes a hash, which differs between replicas for strings, bytes and objects",
          "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False),
-    Rule("writes once on every replica, and again when a replica catches up", "write where you call from", """
+    Rule("writes once on every replica, and again when a replica catches up", "write in the caller", """
         builtins: print; logging: debug info warning error exception critical log;
         logging.Logger: debug info warning error exception critical log""", is_sure=False),
 )
 _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
 _COROUTINE = Rule("is a coroutine, and nothing awaits it", "make it an ordinary method: callers have .aio()")
-_REMOTE = Rule("calls Ray, and would once on every replica", "do it where you call from", is_sure=False)
+_REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 _SHARED = Rule("changes what is not replicated", "keep it in an attribute of the object", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
               "use sorted(...), or a dict for a set", is_sure=False)
@@ -468,4 +468,4 @@ class _Function:
         self._order(value)
         mro = () if value.kind is None else value.kind.__mro__
         if mro and all(static(mro, name)[0] is object for name in ("__format__", "__str__", "__repr__")):
-            self._note(f"the text of an object of {mro[0].__qualname__}", _SHOWN)
+            self._note(f"the repr of an instance of {mro[0].__qualname__}", _SHOWN)

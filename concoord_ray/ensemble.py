@@ -258,7 +258,7 @@ def _await_end(name: str, until_s: float) -> NameRecord:
             rescued = None if held.plan is None else held.plan.rescued
             if rescued is not None:
                 raise ConfigurationError(
-                    f"The ensemble {name!r} is being stopped for a recovery, which has not ended. Its state is in "
+                    f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
                     f"{rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
                     f"concoord.shutdown({name!r}), if that state is not needed."
                 )
@@ -412,7 +412,7 @@ def backup(path: str | Path, name: str = DEFAULT_ENSEMBLE, *, timeout_s: float =
     attachment_to(name).client.call(ListObjects(), readonly=True)  # Fixes what the backup must include.
     found = status(name)
     if found.leader is None or found.leader.applied_slot is None:
-        raise QuorumLost(f"Nobody leads the ensemble {name!r} at the moment. Try again a little later.")
+        raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
     # The leader comes last: taking a snapshot would delay its calls.
     asked = sorted(_living(found), key=lambda replica: replica.is_leader)
     # A deposed leader may still report that it leads, and lack the latest slots. So require what any replica has
@@ -471,9 +471,9 @@ def recover(
     except BaseException as error:
         if rescued is None:
             raise
-        said = f"The state to go on from is kept in {rescued}: call concoord.recover({name!r}) again."
+        said = f"The recovered state is kept in {rescued}: call concoord.recover({name!r}) again."
         if not isinstance(error, Exception):
-            logger.critical("the recovery of %r was cut short. %s", name, said)
+            logger.critical("the recovery of %r was interrupted. %s", name, said)
             raise
         raise ConfigurationError(f"{error} {said}") from error
     if rescued is not None:
@@ -566,9 +566,9 @@ def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _Recove
     if best is not None and all(slot <= snapshot_header(best.data).next_slot for _, slot in living):
         return best
     if not living:
-        why = "No replica of {name!r} lives and knows anything"
+        why = "No replica of {name!r} is alive and has any state"
         if old.generation and records.find_view(old) is None:
-            why = "A recovery of the ensemble {name!r} from a backup has not come to its end"
+            why = "A recovery of the ensemble {name!r} from a backup has not finished"
         raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
     index, data = _state_of_any(old, living, until_s)
     return _RecoveredState(data, f"replica {index}")
@@ -580,8 +580,8 @@ def _rescued_states(old: Plan) -> list[_RecoveredState]:
         return []
     if not Path(old.rescued.path).is_file():
         raise ConfigurationError(
-            f"A recovery of the ensemble {old.name!r} has not come to its end, and its state is in {old.rescued}, "
-            f"which is not on this machine. Call recover() there, or copy the file and give its path as source=."
+            f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
+            f"not on this machine. Call recover() there, or copy the file and give its path as source=."
         )
     data = read_file(Path(old.rescued.path))[1]
     return [_RecoveredState(data, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
@@ -643,5 +643,5 @@ def checked_object_name(name: Any) -> str:
     try:
         name.encode()
     except UnicodeEncodeError as error:
-        raise ConfigurationError(f"name={name!r}: there is no such text: {error}.") from error
+        raise ConfigurationError(f"name={name!r}: this string cannot be encoded as UTF-8: {error}.") from error
     return name

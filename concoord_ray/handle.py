@@ -101,7 +101,7 @@ class Method(Generic[P, R]):
 
     def __bool__(self) -> bool:
         """Refuse: an attribute of a local object may be a method here, which would always be true."""
-        raise TypeError(f"{self!r} is a method: call it to know what it gives")
+        raise TypeError(f"{self!r} is a method: call it to get its value")
 
     def options(self, *, timeout: float | None = None) -> Method[P, R]:
         """Return this method with a limit, in seconds, on the time to the reply. After it the call is cancelled.

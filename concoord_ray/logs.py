@@ -313,7 +313,7 @@ class LogReceiver:
     def _tell_more_junk(self) -> None:
         self._is_junk_told = False
         if self._junk:
-            self._tell_junk("and more of the kind")
+            self._tell_junk("further invalid lines")
 
 
 class _Sender(asyncio.Protocol):

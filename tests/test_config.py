@@ -22,13 +22,13 @@ from concoord_ray.errors import ConfigurationError
         ({"heartbeat_interval_s": 0.0}, "positive number of seconds"),
         ({"session_ttl_s": float("nan")}, "positive number of seconds"),
         ({"election_timeout_s": float("inf")}, "positive number of seconds"),
-        ({"max_sessions": 0}, "nothing would get through"),
-        ({"digest_interval_slots": 0}, "nothing would get through"),
-        ({"max_frame_bytes": -1}, "nothing would get through"),
+        ({"max_sessions": 0}, "give a positive number"),
+        ({"digest_interval_slots": 0}, "give a positive number"),
+        ({"max_frame_bytes": -1}, "give a positive number"),
         ({"max_frame_bytes": LARGEST_FRAME_BYTES + 1}, f"at most {LARGEST_FRAME_BYTES} bytes"),
         ({"placement": "spread"}, "use SPREAD"),
         ({"session_ttl_s": 0.3}, "4 times heartbeat_interval_s .* live clients would expire"),
-        ({"election_timeout_s": 0.15}, "2 times heartbeat_interval_s .* leaders that live"),
+        ({"election_timeout_s": 0.15}, "2 times heartbeat_interval_s .* live leaders"),
     ],
 )
 def test_invalid_settings_are_refused(settings: dict[str, Any], reason: str) -> None:

@@ -384,7 +384,7 @@ TEXTS: list[tuple[Callable[..., Any], str]] = [
 
 @pytest.mark.parametrize(("method", "name"), TEXTS)
 def test_addresses_in_texts_are_found(method: Callable[..., Any], name: str) -> None:
-    assert found(method) == [(f"the text of an object of {name}", True)]
+    assert found(method) == [(f"the repr of an instance of {name}", True)]
 
 
 @dataclasses.dataclass

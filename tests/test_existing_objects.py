@@ -30,7 +30,9 @@ def gpus(*args: Any, **kwargs: Any) -> Any:
 
 def test_get_if_exists_warns_of_other_arguments() -> None:
     gpus(4)
-    with pytest.warns(concoord.ArgumentsIgnored, match=r"'gpus' exists and was made with value=4; value=8 is ignored"):
+    with pytest.warns(
+        concoord.ArgumentsIgnored, match=r"'gpus' exists and was created with value=4; value=8 is ignored"
+    ):
         gpus(8)
 
 

@@ -58,7 +58,9 @@ def test_invalid_object_names_are_refused(name: Any) -> None:
 def test_replicated_refuses_methods_with_names_of_handle_attributes(name: str) -> None:
     """Also inherited methods. The handle's own attribute would shadow them."""
     base = type("Base", (), {name: lambda self: 1})
-    with pytest.raises(concoord.ConfigurationError, match=rf"Account\.{name} .*'{name}' of a handle is its own"):
+    with pytest.raises(
+        concoord.ConfigurationError, match=rf"Account\.{name} .*'{name}' is an attribute of every handle"
+    ):
         concoord.replicated(type("Account", (base,), {"__qualname__": "Account"}))
     concoord.replicated(type("Account", (), {name: 1, "names": lambda self: 1}))
 

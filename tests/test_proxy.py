@@ -187,7 +187,11 @@ def test_a_proxy_of_a_lock_is_a_context_manager() -> None:
         with lock:
             assert lock._concoord_call("locked", (), {})
         assert not lock._concoord_call("locked", (), {})
-    with serving(objects.Counter) as served, pytest.raises(TypeError, match="no context manager"), Proxy(served.where):
+    with (
+        serving(objects.Counter) as served,
+        pytest.raises(TypeError, match="not a context manager"),
+        Proxy(served.where),
+    ):
         pass
 
 

@@ -287,7 +287,7 @@ def test_find_data_ignores_a_node_without_the_package(tmp_path: Path, monkeypatc
 def test_find_data_refuses_a_node_with_another_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said = "_look() takes 2 positional arguments but 3 were given"
     Nodes(monkeypatch, {"head": [], "other": ray.exceptions.RayTaskError("look", said, TypeError(said))})
-    with pytest.raises(ConfigurationError, match=r"node other .* cannot say what it has: .*takes 2"):
+    with pytest.raises(ConfigurationError, match=r"node other .* cannot list its data: .*takes 2"):
         find_data(str(tmp_path), NAME, until_s=0.0)
 
 
@@ -301,7 +301,7 @@ def test_find_data_fails_if_the_newest_data_leave_between_two_scans(
     newest = scan_disk(str(later.root), NAME)
     for left in ([], older):
         Nodes(monkeypatch, {"head": left, "data": newest}, {"head": left})
-        with pytest.raises(ConfigurationError, match="no node that has any is in the cluster"):
+        with pytest.raises(ConfigurationError, match="no node with its data is in the cluster"):
             find_data(str(tmp_path), NAME, until_s=0.0)
 
 
@@ -355,7 +355,7 @@ def test_find_data_fails_at_once_if_every_snapshot_is_damaged(disk: Disk, tmp_pa
     text = str(raised.value)
     assert "has dropped the log below slot 50, and no replica's snapshot goes so far" in text
     assert f"Damaged, and not used: {', '.join(paths)}." in text
-    assert "begin again from a backup with recover(source=...)." in text
+    assert "start again from a backup with recover(source=...)." in text
     assert answers.readings == 1
 
 

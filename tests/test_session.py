@@ -418,7 +418,7 @@ def test_a_pause_of_the_client_does_not_lose_the_leader() -> None:
         ([NotLeader(None, has_quorum=False)], "majority of its acceptors cannot be reached", True),
         ([NotLeader(None, has_quorum=True)], "none of them leads", False),
         ([NotLeader(2, has_quorum=True)], "replica 2 leads, as the others say", False),
-        ([Leading()], "says nothing though its connection is open", False),
+        ([Leading()], "is silent though its connection is open", False),
     ],
 )
 def test_the_error_explains_why_there_is_no_leader(

@@ -63,7 +63,7 @@ def test_the_token_can_come_from_the_environment(monkeypatch: pytest.MonkeyPatch
     with endpoint() as where:
         assert fetch_ticket(where) == TICKET
         assert fetch_ticket(where, token=TOKEN) == TICKET
-        with pytest.raises(Unauthorized, match="another token"):
+        with pytest.raises(Unauthorized, match="a different token"):
             fetch_ticket(where, token="guess")
 
 
@@ -208,7 +208,7 @@ def test_fetch_ticket_recognises_a_web_server() -> None:
 
         answering = threading.Thread(target=answer)
         answering.start()
-        with pytest.raises(ConfigurationError, match=r"no endpoint of an ensemble: .* looks like HTTP"):
+        with pytest.raises(ConfigurationError, match=r"not an endpoint of an ensemble: .* looks like HTTP"):
             fetch_ticket(f"127.0.0.1:{web.getsockname()[1]}")
         answering.join()
 

@@ -139,7 +139,7 @@ def test_locate_does_not_run_the_module(folder: Path) -> None:
         ("my-shop.Shop", "Nothing in Python can be called 'my-shop'"),
         ("good.py", "has no class 'py'. It has Outer."),
         ("good.Outre", "has no class 'Outre'. Did you mean Outer?"),
-        ("good.outer", "is no class, but an object of the type function"),
+        ("good.outer", "is not a class but an instance of function"),
         ("empty.Empty", "There is no module 'empty'"),
         ("syntax.X", "syntax.py, line 2: SyntaxError: "),
         ("nul.X", "cannot be imported: "),

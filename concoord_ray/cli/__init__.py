@@ -74,7 +74,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
                 subparsers.add_parser(each, help=f"takes {name}, which is not installed: pip install {requirement}")
             if command in SUBCOMMANDS:
                 raise ConfigurationError(
-                    f"This takes {name}, which is not installed for {sys.executable}: pip install {requirement}"
+                    f"This requires {name}, which is not installed for {sys.executable}: pip install {requirement}"
                 ) from error
     return parser
 

@@ -157,7 +157,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
             yield file.relative_to(place.root).as_posix(), file.read_bytes()
         proxy = place.proxy.read_text("utf-8") if place.proxy.is_file() else proxy_source(cls, place.name)
         if f"class {place.class_name}(" not in proxy:
-            raise ConfigurationError(f"{place.proxy} is no proxy of {place.name}: write one with 'concoord object'.")
+            raise ConfigurationError(f"{place.proxy} is not a proxy of {place.name}: write one with 'concoord object'.")
         yield f"{place.proxy_module.replace('.', '/')}.py", proxy.encode()
 
 

@@ -33,7 +33,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
     parser.add_argument("-p", "--port", type=int, default=DEFAULT_PORT, help="default: %(default)s")
     parser.add_argument("-f", "--file", metavar="FILE", help="keep the log in this file, too")
     parser.add_argument(
-        "--file-mb", type=int, default=10, metavar="N", help="begin another file after N MB; default: %(default)s"
+        "--file-mb", type=int, default=10, metavar="N", help="start a new file after N MB; default: %(default)s"
     )
     parser.add_argument(
         "--files", type=int, default=5, metavar="N", help="keep N older files: FILE.1, ...; default: %(default)s"
@@ -95,7 +95,7 @@ class _File(RotatingFileHandler):
 
 def _open_file(path: str, file_mb: int, files: int) -> logging.Handler:
     if file_mb < 1 or files < 1:
-        raise ConfigurationError("--file-mb and --files: give numbers from one on.")
+        raise ConfigurationError("--file-mb and --files: give numbers of at least 1.")
     try:
         return _File(path, maxBytes=file_mb << 20, backupCount=files, encoding="utf-8", errors="backslashreplace")
     except OSError as error:

@@ -170,7 +170,7 @@ def run(options: argparse.Namespace) -> int:
     ProcessLog(f"nameserver of {domain}", level="DEBUG" if options.debug else "INFO", log_to=options.logger)
     watch = EnsembleWatch(domain, options.boot, options.token, publisher, address)
     place = address or options.master or "Route 53"
-    print(f"{options.domainname} is answered for at {place}. Ctrl-C ends this.", flush=True)
+    print(f"{options.domainname} is served at {place}. Ctrl-C ends this.", flush=True)
     try:
         watch.follow(threading.Event())
     finally:
@@ -553,7 +553,7 @@ class Master(_RemoteZone):
             raise ConcoordError(f"{self._place} gives no answer: {str(error) or type(error).__name__}.") from error
         if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             raise ConcoordError(
-                f"{self._place} answers {dns.rcode.to_text(response.rcode())}: see that it has the zone of "
+                f"{self._place} answers {dns.rcode.to_text(response.rcode())}: check that it has the zone of "
                 f"{_plain(self._domain)}, and lets this machine, or the key, update it."
             )
         return response
@@ -579,7 +579,7 @@ class Route53(_RemoteZone):
         try:
             boto3 = importlib.import_module("boto3")
         except ImportError as error:
-            raise ConfigurationError("Route 53 takes boto3: pip install 'concoord_ray[route53]'") from error
+            raise ConfigurationError("Route 53 requires boto3: pip install 'concoord_ray[route53]'") from error
         self._errors: tuple[type[Exception], ...] = (
             importlib.import_module("botocore.exceptions").BotoCoreError,
             importlib.import_module("botocore.exceptions").ClientError,
@@ -620,7 +620,7 @@ class Route53(_RemoteZone):
         if len(found) != 1:
             raise ConfigurationError(
                 f"Route 53 has {len(found) or 'no'} hosted zones for {_plain(self._domain)}"
-                + (f": give the id of one with -m, {' or '.join(found)}" if found else ": make one first.")
+                + (f": give the id of one with -m, {' or '.join(found)}" if found else ": create one first.")
             )
         return found[0]
 

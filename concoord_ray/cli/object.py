@@ -117,8 +117,8 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
         "-s",
         "--safe",
         action="store_true",
-        help="refuse a class whose source could do harm, before any of it runs. This is a lint and no sandbox: who "
-        "means to can get past it",
+        help="refuse a class whose source could do harm, before any of it runs. This is a lint and no sandbox: a "
+        "deliberate attack can bypass it",
     )
     parser.add_argument("-v", "--verbose", action="store_true", help="say what is done, and what may be wrong")
     parser.add_argument("--force", action="store_true", help="replace the file also if it was edited, or is another's")
@@ -143,7 +143,7 @@ def run(options: argparse.Namespace) -> int:
         found = findings(cls, methods) if place.top is not None else []
         text = proxy_source(cls, place.name, futures=options.proxytype >= 2)
     except Exception as error:  # Inspecting a user's class may raise anything.
-        raise ConfigurationError(f"{place.name} cannot be looked at: {type(error).__name__}: {said(error)}.") from error
+        raise ConfigurationError(f"{place.name} cannot be inspected: {type(error).__name__}: {said(error)}.") from error
     check_names(cls, methods)
     for finding in found:
         if finding.rule.is_sure and options.safe:
@@ -159,7 +159,7 @@ def run(options: argparse.Namespace) -> int:
 
 def _check_harmless(place: ClassLocation) -> None:
     if place.source is None:
-        raise ConfigurationError(f"The source of {place.name} is not there to be looked at.")
+        raise ConfigurationError(f"The source of {place.name} is not available.")
     try:
         found = find_harm(place.source, place.root)
     except (OSError, SyntaxError, ValueError) as error:
@@ -317,7 +317,7 @@ class _HarmFinder(ast.NodeVisitor):
     def visit_Name(self, node: ast.Name) -> None:
         """Check a variable, also one that is only passed on."""
         if node.id in _BY_NAME:
-            self._note(node, f"uses {node.id} in another way than to call it with the name of an attribute")
+            self._note(node, f"uses {node.id} without a literal attribute name")
         elif node.id in _BUILTINS:
             self._note(node, f"uses {node.id}")
         else:
@@ -374,7 +374,7 @@ class _HarmFinder(ast.NodeVisitor):
     def _judge_name(self, node: ast.AST, name: str) -> None:
         special = _DUNDER.fullmatch(name)
         if (special and special[1] not in _SPECIAL) or _INSIDES.fullmatch(name):
-            self._note(node, f"uses {name}, by which code is reached that could do harm")
+            self._note(node, f"uses {name}, which gives access to code that could do harm")
 
     # Members of modules.
 
@@ -389,14 +389,14 @@ class _HarmFinder(ast.NodeVisitor):
         """Refuse a module that is passed on: what is used of it could not be seen."""
         module = self._module(node)
         if module is not None:
-            self._note(node, f"uses the module {module.strip('.')} otherwise than by its members")
+            self._note(node, f"uses the module {module.strip('.')} as a value, so its use cannot be checked")
 
     def _judge_member(self, node: ast.AST, module: str, name: str) -> None:
         inner = _module_in(module, name)
         if inner is not None and not _is_harmless(inner) and not inner.startswith("."):
             self._note(node, f"uses {module}.{name}, a module that could do harm")
         elif _is_harmless(module) and name.startswith("_") and not _DUNDER.fullmatch(name):
-            self._note(node, f"uses {module}.{name}, which is not for others")
+            self._note(node, f"uses {module}.{name}, which is private")
         elif module in ("concoord", "concoord_ray") and inner is None and not _is_for_classes(name):
             self._note(node, f"uses {module}.{name}, which is not for replicated classes")
 

@@ -155,7 +155,7 @@ def _wait_for_nodes(wanted: int, until_s: float) -> None:
         if here >= wanted:
             return
         if time.monotonic() > until_s:
-            raise ConfigurationError(f"{here} of {wanted} nodes have joined the cluster; the time is over.")
+            raise ConfigurationError(f"{here} of {wanted} nodes have joined the cluster before the timeout.")
         if here != told:
             print(f"{here} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
             told = here
@@ -269,7 +269,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
         if member.executing is not None:
             faults.append(f"executing for long: {member.executing}")
         if member.role == "acceptor" and member.alive and not member.in_view:
-            faults.append("began without memory, and does not vote before a view change")
+            faults.append("started without data, and does not vote before a view change")
         for fault in faults:
             faulty.setdefault(fault, []).append(f"{member.role} {member.index}")
     return [f"{', '.join(who)}: {fault}" for fault, who in faulty.items()] + list(map(str, status.quarantined))
@@ -280,8 +280,8 @@ def problem_of(status: EnsembleStatus) -> str:
     recover = "concoord recover" + ("" if status.name == ensemble.DEFAULT_ENSEMBLE else f" --name {status.name}")
     if not status.has_quorum:
         return (
-            "NO MAJORITY of acceptors votes, no call is executed. Bring the others back: what is known of them stands "
-            f"below. Only if they are lost for good, or began without memory, go on with what is left: {recover}"
+            f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
+            f"shown below. Only if they are lost for good, or started without data, go on with what is left: {recover}"
         )
     if status.leader is None:
         return "NOBODY LEADS, no call is executed. The replicas elect a leader by themselves: look again in a moment."
@@ -528,7 +528,7 @@ def _add_resize(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "resize",
         parents=[anywhere],
         help="change how many acceptors and replicas there are",
-        description="Change how many acceptors and replicas an ensemble has, while calls go on. Safe to repeat.",
+        description="Change how many acceptors and replicas an ensemble has, while calls continue. Safe to repeat.",
     )
     parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
     parser.add_argument("--replicas", type=int, metavar="N", help="default: as many as there are")
@@ -555,8 +555,8 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "drain",
         parents=[anywhere],
         help="move all members off a node, and return when it may go",
-        description="Move the members of all ensembles off a node while calls go on, and return when it may go. If no "
-        "other node can take them, it may go once none of them leads and the others can do without them. The exit "
+        description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
+        "no other node can take them, it may go once none of them leads and the others can do without them. The exit "
         "code is 1 if it is still needed after the timeout. Ray's own tasks and actors are not touched.",
     )
     parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")
@@ -583,7 +583,7 @@ def _add_backup(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         parents=[anywhere],
         help="write the state of an ensemble to a file",
         description="Write everything that an ensemble has acknowledged by now to one file of this machine, while "
-        "calls go on. It is there as a whole or not at all. 'concoord recover --source FILE' begins again from it.",
+        "calls continue. It is there as a whole or not at all. 'concoord recover --source FILE' starts again from it.",
     )
     parser.add_argument("path", metavar="FILE", help="replaced if it is there")
     parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
@@ -603,11 +603,12 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser = subparsers.add_parser(
         "recover",
         parents=[anywhere],
-        help="begin again from a replica that is left, or from a backup",
-        description="Begin again after a majority of the acceptors was lost for good: from the replica that has come "
-        "furthest, or from a backup. What was acknowledged after that state is lost. Without --source it is refused "
-        "for an ensemble that is well; with --source such an ensemble goes back to the state of the file, which needs "
-        "--force. Handles have to be got again; fencing tokens are above all that were ever given.",
+        help="start again from a replica that is left, or from a backup",
+        description="Start again after a majority of the acceptors was lost for good: from the replica that has come "
+        "furthest, or from a backup. What was acknowledged after that state is lost. Without --source it is "
+        "refused for an ensemble that is healthy; with --source such an ensemble goes back to the state of the "
+        "file, which needs --force. Get new handles afterwards; fencing tokens are above all that were ever "
+        "given.",
     )
     parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
     parser.add_argument("--source", metavar="FILE", help="a backup; by default the replica that has come furthest")
@@ -618,7 +619,7 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "kept it, and in memory if nothing of that runs any more",
     )
     parser.add_argument(
-        "--force", action="store_true", help="go back to the state of --source although the ensemble is well"
+        "--force", action="store_true", help="go back to the state of --source although the ensemble is healthy"
     )
     parser.set_defaults(run=_recover)
 
@@ -639,8 +640,8 @@ def _recover(options: argparse.Namespace) -> int:
 def _refuse_if_well(name: str) -> None:
     if records.find_plan(name) is not None and ensemble.status(name).is_healthy:
         raise ConfigurationError(
-            f"The ensemble {name!r} is well: it has a majority and a leader. All that it has acknowledged since the "
-            f"backup would be lost. If that is what you want, add --force."
+            f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
+            f"the backup would be lost. If that is what you want, add --force."
         )
 
 

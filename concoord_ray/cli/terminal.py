@@ -219,8 +219,8 @@ def _load_replicated(name: str) -> Any:
         inspect.signature(cls).bind()
     except TypeError as error:
         raise ConfigurationError(
-            f"{name}() cannot be made: {error}. Give its arguments defaults; a proxy's __concoordinit__(...) makes the "
-            f"object again with others."
+            f"{name}() cannot be created: {error}. Give its arguments defaults; a proxy's __concoordinit__(...) "
+            f"recreates the object with other arguments."
         ) from error
     except ValueError:  # Without a signature, the constructor itself reports wrong arguments.
         pass
@@ -236,8 +236,8 @@ def _check_object(options: argparse.Namespace, found: Ticket) -> None:
     """Raise ConfigurationError if the ensemble at ``-b`` has another object than ``-o`` wants."""
     if options.objectname and found.object_name and options.objectname != found.object_name:
         raise ConfigurationError(
-            f"The ensemble at {options.boot} has {found.object_name}, not {options.objectname}. To found one for that, "
-            f"leave -b away."
+            f"The ensemble at {options.boot} has {found.object_name}, not {options.objectname}. To start a new "
+            f"ensemble for it, omit -b."
         )
 
 
@@ -247,7 +247,7 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
     if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
             f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'in memory'}, as its first "
-            f"terminal has decided. Leave -w away."
+            f"terminal has decided. Omit -w."
         )
 
 
@@ -280,7 +280,7 @@ def _create_object(cls: Any, name: str) -> None:
     except ConcoordError:
         raise
     except Exception as error:  # An error of the class's constructor.
-        raise ConfigurationError(f"{name}() cannot be made: {type(error).__name__}: {_first_line(error)}") from error
+        raise ConfigurationError(f"{name}() cannot be created: {type(error).__name__}: {_first_line(error)}") from error
 
 
 @contextlib.contextmanager

@@ -19,8 +19,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "upgrade",
         parents=[anywhere],
         help="give an object a new version of its class",
-        description="Give an object a new version of its class, while calls go on. Its state, holders and waiters "
-        "stay. Safe to repeat.",
+        description="Give an object a new version of its class, while calls continue. Its state, "
+        "holders and waiters stay. Safe to repeat.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")

@@ -126,7 +126,7 @@ def load(place: ClassLocation) -> type:
     if isinstance(found, type):
         return found
     if found is not None:
-        raise ConfigurationError(f"{place.name} is no class, but an object of the type {type(found).__name__}.")
+        raise ConfigurationError(f"{place.name} is not a class but an instance of {type(found).__name__}.")
     classes = [name for name, member in vars(module).items() if isinstance(member, type)]
     others = f" It has {', '.join(classes[:_SHOWN_CLASSES])}." if classes else ""
     raise ConfigurationError(

@@ -47,7 +47,7 @@ def _resolver(domain: str) -> Any:
         resolver = importlib.import_module("dns.resolver")
     except ImportError as error:
         raise ConfigurationError(
-            f"{domain!r} has no port, and to ask a nameserver for it takes dnspython: pip install 'concoord_ray[dns]', "
+            f"{domain!r} has no port, and looking it up in DNS requires dnspython: pip install 'concoord_ray[dns]', "
             f"or give host:port."
         ) from error
     where = os.environ.get(_NAMESERVER_VARIABLE)
@@ -70,7 +70,7 @@ def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
         return []
     except importlib.import_module("dns.exception").DNSException as error:
         reason = str(error).partition(";")[0]  # Only the first server's: the list may be long.
-        raise OSError(f"no nameserver tells of {name}: {reason}") from error
+        raise OSError(f"no nameserver resolves {name}: {reason}") from error
 
 
 def _is_numeric(host: str) -> bool:

@@ -95,7 +95,7 @@ class ContextManager:
 
     def concoord_taking(self) -> Taking:
         """Return the calls that acquire and release the object, in the name of the caller."""
-        raise TypeError(f"{self!r} is no context manager")
+        raise TypeError(f"{self!r} is not a context manager")
 
     def __enter__(self) -> Any:
         """Acquire the object, and return the result."""
@@ -197,14 +197,14 @@ class ContextManager:
             owner = current_owner()
             if owner not in self._blocks:  # A lock may be released by another thread.
                 if not self._blocks:
-                    raise RuntimeError(f"{self!r} is left, but was not entered")
+                    raise RuntimeError(f"{self!r} was exited, but was not entered")
                 owner = next(reversed(self._blocks))
             block = self._blocks[owner].pop()
             if not self._blocks[owner]:
                 del self._blocks[owner]
         client, block.client = block.client, None
         if client is None or block.release is None:
-            raise RuntimeError(f"{self!r} is left, but was not entered")
+            raise RuntimeError(f"{self!r} was exited, but was not entered")
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         block.release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
@@ -216,11 +216,13 @@ class ContextManager:
         try:
             call.result()
         except OutcomeUnknown as late:
-            logger.warning("%r is given back later than its block was left: %s", self, late)
+            logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as refusal:
             if error is None:
                 raise
-            _add_note(error, f"When its block was left, {self!r} said: {type(refusal).__name__}: {refusal}")
+            _add_note(
+                error, f"At the end of the with block, releasing {self!r} raised {type(refusal).__name__}: {refusal}"
+            )
 
 
 #: Makes a call from method name and arguments, in the name of one caller.
@@ -242,7 +244,7 @@ class ObjectManager(ContextManager):
         """See ``ContextManager``. Uses ``acquire_fenced`` if there is one, else ``acquire``."""
         methods = self.concoord_methods()
         if "release" not in methods or "acquire" not in methods:
-            raise TypeError(f"{self!r} has no acquire and release, so it is no context manager")
+            raise TypeError(f"{self!r} has no acquire and release, so it is not a context manager")
         is_fenced = "acquire_fenced" in methods
         return self.concoord_taking_by("acquire_fenced" if is_fenced else "acquire", "release", token=is_fenced)
 
@@ -284,8 +286,8 @@ def checked_timeout(timeout: Any) -> float | None:
     limit: Any = timeout
     if not 0 < limit <= threading.TIMEOUT_MAX:
         raise ValueError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, or "
-            f"None for no limit. Who does not want to wait for a lock calls acquire(blocking=False)."
+            f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, "
+            f"or None for no limit. To try a lock without waiting, call acquire(blocking=False)."
         )
     return float(limit)
 
@@ -410,8 +412,8 @@ class ForWith:
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse, as ``aio`` does: the block runs in this process."""
         raise TypeError(
-            f"{self._name}() is entered in this process, by with or async with. To take it without a block there are "
-            f"{self._take} and {self._give_back}."
+            f"{self._name}() is entered in this process, by with or async with. Without a block, use {self._take} and "
+            f"{self._give_back}."
         )
 
     aio = remote

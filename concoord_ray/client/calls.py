@@ -172,9 +172,9 @@ def value_of(payload: bytes, handles: MakeHandle) -> Any:
         return decode(payload, handles)
     except (Exception, SystemExit, GeneratorExit) as error:  # Raised by a user's class; it must not end the process.
         raise ConcoordError(
-            f"The call was executed, and what it did stays done, but its result cannot be unpickled in this process: "
-            f"{type(error).__name__}: {said(error)}. Do not repeat the call for its result; let the method return what "
-            f"can be unpickled here, or make its classes importable here."
+            f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: "
+            f"{type(error).__name__}: {said(error)}. Do not repeat the call for its result; let the method return "
+            f"what can be unpickled here, or make its classes importable here."
         ) from error
 
 

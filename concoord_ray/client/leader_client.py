@@ -46,14 +46,15 @@ class LeaderClient:
             return Absence(
                 f"none of the replicas of ensemble {name!r} can be reached from here; they were last heard of at "
                 f"{', '.join(places)}",
-                f"{status} says which of them live. See that the network lets this process connect to them; retry.",
+                f"{status} shows which of them are alive. Check that the network lets this process connect to them; "
+                f"retry.",
             )
         registries = self.node.registries_sought()
         return Absence(
             f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
-            f"{registries}. Replicas and acceptors may be well",
-            f"{status} names the registries' processes and nodes: let one that stands still go on, or end it, and Ray "
-            f"starts another. Retry then; there is nothing to recover.",
+            f"{registries}. Replicas and acceptors may be healthy",
+            f"{status} names the registries' processes and nodes: resume or kill one that hangs, and Ray starts "
+            f"another. Retry then; there is nothing to recover.",
         )
 
     def kept(self, message: Kept) -> None:

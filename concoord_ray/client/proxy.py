@@ -343,8 +343,8 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
         raise NoSuchObject("The ensemble has no object with a name yet: start a 'concoord replica' with one.")
     if len(found) > 1:
         raise ConfigurationError(
-            f"The endpoint stands for no object, and the ensemble has {len(found)} that have names: give the address "
-            f"of a 'concoord replica', which has one."
+            f"The endpoint serves no particular object, and the ensemble has {len(found)} that have names: give the "
+            f"address of a 'concoord replica', which has one."
         )
     return found[0]
 

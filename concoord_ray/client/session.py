@@ -67,7 +67,7 @@ class Absence(NamedTuple):
 def _unreachable() -> Absence:
     return Absence(
         "this process is connected to none of its replicas",
-        "concoord.status() says which of them live; retry when they can be reached.",
+        "concoord.status() shows which of them are alive; retry when they can be reached.",
     )
 
 
@@ -178,17 +178,17 @@ class Leadership:
         if self._silent:
             silent = ", ".join(map(str, tuple(self._silent)))
             return Absence(
-                f"replica {silent}, which leads, says nothing though its connection is open: its process, or its "
-                f"machine, stands still",
-                "concoord.status() names its process and its node: let it go on, or end it; retry then.",
+                f"replica {silent}, which leads, is silent though its connection is open: its process or its machine "
+                f"hangs",
+                "concoord.status() names its process and its node: resume or kill it; retry then.",
             )
         if not following and self._unheard:
             unheard = ", ".join(map(str, tuple(self._unheard)))
             return Absence(
                 f"replica {unheard}, to which this process is connected, does not say who leads: it is starting, or "
-                f"its process, or its machine, stands still",
-                "concoord.status() names its process and its node. Retry a little later; if it stands still, let it go "
-                "on, or end it.",
+                f"its process or its machine hangs",
+                "concoord.status() names its process and its node. Retry a little later; if it hangs, resume or kill "
+                "it.",
             )
         if not following:
             return self._unreachable()
@@ -196,7 +196,7 @@ class Leadership:
             return Absence(
                 f"replica {', '.join(map(str, sorted(leaders)))} leads, as the others say, but this process is not "
                 f"connected to it",
-                "concoord.status() says where it is. See that it can be reached from here, and retry.",
+                "concoord.status() says where it is. Check that it can be reached from here, and retry.",
             )
         if any(has_quorum for _, has_quorum in following):
             return Absence(
@@ -206,7 +206,7 @@ class Leadership:
         return Absence(
             "a majority of its acceptors cannot be reached",
             "concoord.status() names the missing members; retry when they are back. If they are lost for good, "
-            "concoord.recover() begins again from what is left.",
+            "concoord.recover() starts again from what is left.",
         )
 
     def _choose(self, now_s: float) -> None:
@@ -454,7 +454,9 @@ class RequestSender:
             self.forget(*key)
             error: ConcoordError = Overloaded(f"{text} It was not executed; retry later.")
             if pending.may_have_run:
-                error = OutcomeUnknown(f"{text} One before it may have executed it: look at the object before a retry.")
+                error = OutcomeUnknown(
+                    f"{text} An earlier leader may have executed it: check the object before a retry."
+                )
             self.endings.append(Failed(*key, error))
         heapq.heapify(self._waiting)
 
@@ -481,8 +483,8 @@ class RequestSender:
         waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
         if pending.may_have_run:
             return OutcomeUnknown(
-                f"{waited} The last leader may or may not have executed this call, or may yet. Look at "
-                f"concoord.status(), and at the object itself before a retry."
+                f"{waited} The last leader may or may not have executed this call, or may yet. Check "
+                f"concoord.status() and the object before a retry."
             )
         return QuorumLost(f"{waited} The call was not proposed. {advice}")
 

@@ -141,7 +141,7 @@ def known_token(token: str | Token | None) -> Token | None:
 
 def _text(what: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise ConfigurationError(f"The {what} has to be a text, and not of the type {type(value).__name__}.")
+        raise ConfigurationError(f"The {what} must be a string, not {type(value).__name__}.")
     return value
 
 
@@ -193,7 +193,7 @@ class Endpoint:
         if token is None and not all(map(is_loopback, hosts)):
             raise ConfigurationError(
                 f"cannot serve {Address(host, port)} without a token, since whoever reaches it could run code here: "
-                f"set {TOKEN_VARIABLE} to a long random text, the same for all, or listen on 127.0.0.1."
+                f"set {TOKEN_VARIABLE} to a long random string, the same for all, or listen on 127.0.0.1."
             )
         self._key = (token or _NO_TOKEN).key
         self._loop = new_event_loop()
@@ -232,7 +232,7 @@ class Endpoint:
         try:
             asked = _decode_ask(payloads[0]).nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
-            logger.warning("an endpoint was asked what it does not understand: %s", error)
+            logger.warning("an endpoint received an invalid request: %s", error)
             connection.close()
             return
         nonce = secrets.token_bytes(_NONCE_BYTES)
@@ -298,8 +298,8 @@ def fetch_ticket(
         now_s = time.monotonic()
         if now_s >= until_s:
             raise CallTimeout(
-                f"No ensemble was found at {where} within {round(until_s - begun_s, 2):g} s ({reason}). See "
-                f"that it runs: 'concoord replica' with this address and port shows its log."
+                f"No ensemble was found at {where} within {round(until_s - begun_s, 2):g} s ({reason}). Check that it "
+                f"runs: 'concoord replica' with this address and port shows its log."
             )
         if now_s - begun_s > _SILENT_S and not is_logged:
             is_logged = True
@@ -328,12 +328,12 @@ def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
             step = handshake.receive(receive())
         if isinstance(step.error, Unauthorized):
             raise Unauthorized(
-                f"{address} has another token than this process, or one of the two has none: set {TOKEN_VARIABLE} to "
-                f"the same text on both sides."
+                f"{address} has a different token from this process, or one of the two has none: set {TOKEN_VARIABLE} "
+                f"to the same string on both sides."
             )
         if step.error is not None:
             raise ConfigurationError(
-                f"{address} is no endpoint that this process can use: {step.error}"
+                f"{address} is not an endpoint that this process can use: {step.error}"
             ) from step.error
         asked = secrets.token_bytes(_NONCE_BYTES)
         connection.sendall(frame(_encode(_Ask(asked))))
@@ -371,5 +371,5 @@ class _Frames:
                 self._payloads += self._feed(data)
             except ProtocolViolation as error:
                 host, port = self._connection.getpeername()[:2]
-                raise ConfigurationError(f"{Address(host, port)} is no endpoint of an ensemble: {error}") from error
+                raise ConfigurationError(f"{Address(host, port)} is not an endpoint of an ensemble: {error}") from error
         return self._payloads.pop(0)

@@ -294,7 +294,7 @@ class RoleActor:
             level = logging.INFO if is_known else logging.CRITICAL
             logger.log(level, "%s %d cannot start, and tries again: %s", boot.role, boot.index, error)
             if not isinstance(error, (StorageError, OSError)):
-                logger.log(level, "which is no fault of a disk", exc_info=error)
+                logger.log(level, "the cause is not a disk fault", exc_info=error)
             return False
         self._role = role
         self._has_started.set()
@@ -614,7 +614,7 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
         ray.get([ray.get_actor(name, namespace=NAMESPACE).seed.remote(held) for name in names], timeout=timeout_s)
     except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
         raise ConfigurationError(
-            f"Not every replica of {plan.name!r} has taken the state to begin with, within {timeout_s:.0f} s: {error}"
+            f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
         ) from error
 
 

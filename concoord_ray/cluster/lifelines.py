@@ -33,7 +33,7 @@ _giving: set[Hold] = set()
 
 
 class Lifeline:
-    """Keeps an unnamed object alive. Shared by the object's handle, the handle's methods, and calls under way.
+    """Keeps an unnamed object alive. Shared by the object's handle, the handle's methods, and calls in flight.
 
     A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
     (``rsm.sessions``). The creator keeps its object from the beginning, at no extra cost.
@@ -111,8 +111,9 @@ class Lifeline:
         what = Keeping.FOR_GOOD if token is None else Keeping.GIVES
         if not _is_heard(_keep(client, what, (self._hold,)), timeout_s):
             raise QuorumLost(
-                f"Nobody has led ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until somebody does, the handle "
-                f"of an object without a name cannot be given to others, since nobody would keep the object for them."
+                f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
+                f"one, the handle of an unnamed object cannot be given to others, since nobody would keep the object "
+                f"for them."
             )
         if token is not None:
             _giving.add(self._hold)

@@ -104,7 +104,7 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
 
 def _stopped(plan: Plan) -> ConfigurationError:
     return ConfigurationError(
-        f"The ensemble {plan.name!r} was stopped while it was starting, or whoever began to start it has given up. "
+        f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
         f"Call concoord.init({plan.name!r}) to start it again."
     )
 
@@ -122,8 +122,8 @@ def _build(plan: Plan, until_s: float, seed: bytes) -> None:
         actors.announce_view(plan, members)
     if seed and view.first_slot != first_slot:
         raise ConfigurationError(
-            f"The ensemble {plan.name!r} was begun by somebody else, at slot {view.first_slot}, not {first_slot}. Look "
-            f"who does that, and call concoord.recover({plan.name!r}) again."
+            f"The ensemble {plan.name!r} was started by another process, at slot {view.first_slot}, not {first_slot}. "
+            f"Find that process, and call concoord.recover({plan.name!r}) again."
         )
 
 
@@ -136,9 +136,9 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
             state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
             source = ", source=..." if plan.rescued is None else ""
             raise ConfigurationError(
-                f"A recovery of the ensemble {plan.name!r} has begun and not ended. {state}If whoever began it has "
-                f"died, call concoord.recover({plan.name!r}{source}) again; or concoord.shutdown({plan.name!r}), if "
-                f"that state is not needed."
+                f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that "
+                f"started it has died, call concoord.recover({plan.name!r}{source}) again; or "
+                f"concoord.shutdown({plan.name!r}), if that state is not needed."
             )
         time.sleep(_LOOK_AGAIN_S)
 
@@ -200,7 +200,7 @@ def _unplaced(name: str, config: Config) -> ConfigurationError:
     if config.placement == "STRICT_SPREAD":
         why = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
     else:
-        why = "no node has memory left for them, in Ray's own account of it. 'ray status' shows who has how much."
+        why = "no node has memory left for them, by Ray's accounting. 'ray status' shows the usage."
     conditions = [f"match label_selector={config.label_selector}"] if config.label_selector else []
     conditions += [f"have the label {config.failure_domain!r} (failure_domain)"] if config.failure_domain else []
     nodes = actors.find_nodes().values()
@@ -239,7 +239,7 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
                 alike.setdefault(faults[role, index].replace(f"{role}-{index}", ""), faults[role, index])
             reasons = " ".join(alike.values())
             if records.find_view(plan) is None:
-                raise ConfigurationError(f"The ensemble {plan.name!r} cannot start for want of {names}: {reasons}")
+                raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {names}: {reasons}")
             logger.warning("%r starts without %s: %s", plan.name, names, reasons)
             return reports
         if time.monotonic() > patient_until_s:

@@ -410,7 +410,7 @@ def warnings_of(seen: Observed) -> Iterator[str]:
     """Yield what keeps an ensemble from being at full strength, and as well spread as the cluster allows."""
     layout, without_node = seen.layout, stranded(seen)
     if layout.is_resizing:
-        yield "a resize is under way."
+        yield "a resize is in progress."
     for index in layout.newest:
         if index in without_node:
             yield f"members {index} need another node, and none fits: add one."

@@ -158,7 +158,7 @@ def find_data(storage: str, name: str, until_s: float) -> Run | None:
             told.add(fault)
         has_left = (-1 if run is None else run.plan.generation) < newest
         if not lack and (has_left or (run is None and found.silent)):
-            lack = "nobody knows whether there are any" if found.silent else "no node that has any is in the cluster"
+            lack = "it is unknown whether any data exist" if found.silent else "no node with its data is in the cluster"
         if not lack and not is_waiting:
             return run
         if lack and (time.monotonic() >= until_s or found.lacks_only_damaged_data):
@@ -178,8 +178,8 @@ def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
         silent = "; ".join(f"node {node} {why}" for node, why in sorted(found.silent.items()))
         text += f" {silent}: start Ray there again, or stop it for good and wait until `ray status` does not list it."
     text += (
-        " If there are nodes that have the rest, start them and call init() again; if there are none, begin again from "
-        "a backup with recover(source=...)"
+        " If there are nodes that have the rest, start them and call init() again; if there are none, start again "
+        "from a backup with recover(source=...)"
     )
     snapshots = [
         (slot, node, directory_of(storage, name, kept.ensemble) / f"{Role.REPLICA}-{index}/snapshot-{slot:020}")
@@ -216,8 +216,8 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     lack = ""
     if unknown:
         lack = (
-            f"no acceptor of {', '.join(sorted(unknown))} is there and readable, so nobody knows how to start it (if "
-            f"it is not needed, move its directory elsewhere on every node)"
+            f"no acceptor of {', '.join(sorted(unknown))} is there and readable, so its settings are unknown (if it "
+            f"is not needed, move its directory elsewhere on every node)"
         )
     if not manifests:
         return None, lack
@@ -474,9 +474,9 @@ def _answers(
             silent[asked[ref]] = f"cannot read its disk: {error}"
         except ray.exceptions.RayTaskError as error:
             if "No module" in str(error):  # Without concoord_ray it never had any data.
-                logger.warning("node %s cannot say what it has: %s", asked[ref], error)
+                logger.warning("node %s cannot list its data: %s", asked[ref], error)
             else:  # For example with another version.
-                silent[asked[ref]] = f"cannot say what it has: {error.cause}"
+                silent[asked[ref]] = f"cannot list its data: {error.cause}"
         except ray.exceptions.RayError:
             silent[asked[ref]] = "does not answer"
     return answers, silent

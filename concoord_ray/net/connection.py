@@ -687,7 +687,7 @@ class HandshakeTransport(asyncio.Protocol):
             connection.begin(rest)
 
     def _expire(self) -> None:
-        error = HandshakeFailed(f"the handshake was not through within {HANDSHAKE_TIMEOUT_S} s.")
+        error = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
         self._fail(Refusal.TIMEOUT, error)
 
     def _fail(self, refusal: Refusal, error: Exception, *, told: bool = False) -> None:

@@ -134,7 +134,9 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
         if not path:
             raise ConfigurationError(f"RAY_USE_TLS is set but {name} is not: set it to the path of a PEM file.")
         if not os.access(path, os.R_OK):
-            raise ConfigurationError(f"RAY_USE_TLS is set but {name}={path!r} cannot be read: check path and rights.")
+            raise ConfigurationError(
+                f"RAY_USE_TLS is set but {name}={path!r} cannot be read: check the path and its permissions."
+            )
     return _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
 
 
@@ -410,12 +412,12 @@ def _read(
     try:
         message = _decode(payload)
     except (ValueError, RecursionError) as cause:  # msgspec's own errors are ValueErrors, as is broken UTF-8
-        return _malformed(f"{len(payload)} bytes that are no message of the handshake ({cause})")
+        return _malformed(f"{len(payload)} bytes that are not a handshake message ({cause})")
     if isinstance(message, Refused) and message.reason in _SENT_REFUSALS:
         error = _refusal_error(message.reason, message.protocol, message.python)
         return Step(error=error, refusal=message.reason)
     if not isinstance(message, awaited):
-        return _malformed(f"{type(message).__name__} where {awaited.__name__} was due")
+        return _malformed(f"{type(message).__name__} where {awaited.__name__} was expected")
     return message
 
 

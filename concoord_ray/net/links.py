@@ -479,7 +479,7 @@ class ListenerStats(msgspec.Struct, frozen=True):
     refused: int  # handshakes that failed
     refused_by_reason: dict[Refusal, int]
     open: int  # connections now
-    unauthenticated: int  # handshakes under way now
+    unauthenticated: int  # handshakes in flight now
 
 
 class Listener:
@@ -509,7 +509,7 @@ class Listener:
         self._tls = tls
         self._socket: socket.socket | None = None
         self._pause: asyncio.TimerHandle | None = None  # until accepting resumes
-        #: Handshakes under way, with their start times, the oldest first.
+        #: Handshakes in flight, with their start times, the oldest first.
         self._strangers: dict[HandshakeTransport, float] = {}
         self._connecting: set[asyncio.Task[None]] = set()
         self._connections: set[Connection] = set()
@@ -602,7 +602,7 @@ class Listener:
                 return
             if not self._has_room():
                 accepted.close()
-                self._count(Refusal.CROWDED, None, ConcoordError("too many handshakes under way."))
+                self._count(Refusal.CROWDED, None, ConcoordError("too many handshakes in flight."))
             else:
                 self._admit(accepted)
 
@@ -613,7 +613,7 @@ class Listener:
         first, since_s = next(iter(self._strangers.items()))
         if asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
             return False
-        first.abandon(Refusal.CROWDED, ConcoordError("others wait, and it was slow."))
+        first.abandon(Refusal.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
         return True
 
     def _admit(self, accepted: socket.socket) -> None:

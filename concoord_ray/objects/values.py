@@ -619,7 +619,7 @@ def _checked_amount(amount: Amount) -> Amount:
     if not isinstance(amount, (int, float, Decimal)):
         raise TypeError(f"an amount is a number, not {amount!r}")
     if not math.isfinite(amount) or amount < 0:
-        raise ValueError(f"an amount is a number from zero on, not {amount!r}")
+        raise ValueError(f"an amount must be at least 0, not {amount!r}")
     return amount
 
 

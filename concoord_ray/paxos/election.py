@@ -50,7 +50,7 @@ class PingRound(msgspec.Struct, gc=False):
 
 
 class QuorumCheck:
-    """One replica's round of pings, if one is under way: as a candidate, as the leader, or to confirm reads."""
+    """One replica's round of pings, if one is in flight: as a candidate, as the leader, or to confirm reads."""
 
     def __init__(self, outputs: Outputs, truncation: Truncation, config: Config) -> None:
         self.round: PingRound | None = None

@@ -112,7 +112,7 @@ class Leader:
 
     @property
     def is_scouting(self) -> bool:
-        """Whether phase 1 is under way."""
+        """Whether phase 1 is in flight."""
         return self._scout is not None and not self.is_leading
 
     def has_window(self, slots: int) -> bool:

@@ -84,7 +84,7 @@ class AcceptorRole:
         if self._core.view is not None or self._core.join(view):
             self._perform()
         else:
-            logger.info("%s begins without memory: it votes once a view change has taken it in", self.node.me)
+            logger.info("%s starts without data: it votes once a view change has added it", self.node.me)
         self.node.tell_registries()
         if self._durable is not None:
             await begin_again_if_free(self.node, self._durable.directory, lambda: self._core.view is not None)
@@ -99,7 +99,7 @@ class AcceptorRole:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
             else:
-                logger.warning("%s: %s is no message for an acceptor", self.node.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for an acceptor", self.node.me, type(message).__name__)
         self._perform()
 
     def _perform(self) -> None:
@@ -181,7 +181,7 @@ class GroupCommit:
     def submit(self, records: Sequence[Stored], release: Callable[[], None]) -> None:
         """Make records durable, then call ``release`` on the loop.
 
-        If nothing is under way, ``release`` is called before this returns, provided that there are no records, or that
+        If nothing is in flight, ``release`` is called before this returns, provided that there are no records, or that
         the disk is quick.
         """
         if self._is_closed:

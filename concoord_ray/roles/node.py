@@ -112,7 +112,9 @@ async def begin_again_if_free(node: Node, mine: Path, has_begun: Callable[[], bo
         await asyncio.sleep(_LOOK_EVERY_S)
         free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
         if free and not has_begun():
-            exit_broken(node.me, StorageBusy(f"{free[0]} was another process's and is free now: begin again with it."))
+            exit_broken(
+                node.me, StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it.")
+            )
 
 
 class NodeOwner(Protocol):
@@ -218,7 +220,7 @@ class Node:
         try:
             await self.stop()
         except Exception:  # The process ends in any case, and that closes its connections.
-            logger.exception("%s has not left as it should", self.me)
+            logger.exception("%s did not shut down cleanly", self.me)
         await asyncio.sleep(self.boot.config.disk_retry_s)
         exit_broken(self.me, error)
 
@@ -234,8 +236,8 @@ class Node:
         connected = set(map(position_of, self._registries))
         texts = []
         for index in range(self.boot.config.registries):
-            place = f"at {known[index]}" if index in known else "of which Ray could not say where it is"
-            answers = "answers, and knows of none" if index in connected else "does not answer"
+            place = f"at {known[index]}" if index in known else "whose address Ray does not know"
+            answers = "answers, but lists no replica" if index in connected else "does not answer"
             texts.append(f"registry {index}, {place}, {answers}")
         return "; ".join(texts)
 
@@ -427,7 +429,7 @@ class _LargeMessage(NamedTuple):
 
     @property
     def wanted(self) -> _SlotKey:
-        """The first slot. Any message under way that has it makes this one unnecessary."""
+        """The first slot. Any message in flight that has it makes this one unnecessary."""
         return self.kind, self.ballot, self.first
 
     def slots(self) -> Iterator[_SlotKey]:
@@ -445,7 +447,7 @@ class _InFlight:
 
 
 class _PeerQueue:
-    """The large messages under way to one member. The cost per message does not depend on their number."""
+    """The large messages in flight to one member. The cost per message does not depend on their number."""
 
     __slots__ = ("_in_flight", "_left", "_waiting")
 
@@ -475,7 +477,7 @@ class _PeerQueue:
                     del self._in_flight[each]
 
     def has(self, wanted: _SlotKey) -> bool:
-        """Return whether a message under way has this slot."""
+        """Return whether a message in flight has this slot."""
         return wanted in self._in_flight
 
 
@@ -494,7 +496,7 @@ class PeerSender:
         self._queues: dict[Member, _PeerQueue] = {}
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
-        """Send messages, except large ones to members without room, or with a copy under way."""
+        """Send messages, except large ones to members without room, or with a copy in flight."""
         links, is_alone = self._links, len(sends) == 1
         for send in sends:
             message = send.message
@@ -507,7 +509,7 @@ class PeerSender:
                     links.send(member, payload, urgent=type(message) in URGENT)
 
     def disconnected(self, member: Member) -> None:
-        """Forget what was under way to a member: it may be lost."""
+        """Forget what was in flight to a member: it may be lost."""
         self._queues.pop(member, None)
 
     def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:

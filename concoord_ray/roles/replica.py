@@ -1,6 +1,6 @@
 """Run a replica as a process: step the core (``rsm.service``: consensus and clients), and execute what is decided.
 
-The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is under way it
+The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is in flight it
 is proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one
 slot each. The acceptors' answers come to ``receive``, the decision goes to the supervisor, and ``_executed`` sends
 the replies over the connections that the service remembers.
@@ -114,8 +114,8 @@ class ReplicaRole:
         """Set the state to start from. Raises ConfigurationError if the first view is known, since it began without."""
         if self._has_view:
             raise ConfigurationError(
-                f"{self.node.me} of the ensemble {self.node.boot.name!r} has begun already, without the state that it "
-                f"was to begin with. Call concoord.recover({self.node.boot.name!r}) again."
+                f"{self.node.me} of the ensemble {self.node.boot.name!r} has already started, without the recovered "
+                f"state. Call concoord.recover({self.node.boot.name!r}) again."
             )
         self._seed = snapshot
         if self._snapshot_store is not None:
@@ -163,7 +163,7 @@ class ReplicaRole:
             elif type(message) in _FROM_CLIENTS:
                 service.receive_client(source, message, now_s)
             else:
-                logger.warning("%s: %s is no message for a replica", self.node.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for a replica", self.node.me, type(message).__name__)
         if service.flushes_at_once():
             service.flush(now_s, time.time_ns())
         self._perform()
@@ -257,7 +257,7 @@ class ReplicaRole:
         """
         was_displaced, self._is_displaced = self._is_displaced, listed != self.node.me
         if self._is_displaced and not was_displaced:
-            logger.warning("%s stands aside: %s lives in its place", self.node.me, listed)
+            logger.warning("%s stands aside: %s has replaced it", self.node.me, listed)
             now_s = time.monotonic()
             service.replica.abdicate(now_s)
             service.tick(now_s)  # This tells the clients.

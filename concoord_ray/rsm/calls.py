@@ -42,15 +42,15 @@ from concoord_ray.rsm.wait_queue import PARKED, Alarm, Primitive, Timers, Waiter
 
 
 _CANCELLED = CallCancelled(
-    "The call was cancelled: it did not run, or waits no more, or what it was granted was given back. What its method "
-    "did before it began to wait is done."
+    "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
+    "before waiting remains in effect."
 )
-_TASK_ENDED = CallCancelled("The Ray task that made this call has ended; the call was withdrawn.")
-_TIMED_OUT = CallTimeout("The call's own timeout was over; it was withdrawn, and had no effect: a retry is safe.")
+_TASK_ENDED = CallCancelled("The Ray task that made this call has ended; the call was cancelled.")
+_TIMED_OUT = CallTimeout("The call timed out; it was cancelled, and had no effect: a retry is safe.")
 _WAITS_NO_MORE = CallTimeout(
-    "The call's own timeout was over; it waits no more. What its method did before it began to wait is done: "
-    "Condition.wait has given its lock up. A retry is safe if the method only waits, as acquire does. To have the lock "
-    "again when the time is over, give the time to the method: wait(timeout=...)."
+    "The call timed out; it is no longer waiting. What its method did before waiting remains in effect: "
+    "Condition.wait has released its lock. A retry is safe if the method only waits, as acquire does. To reacquire "
+    "the lock after a timeout, pass the timeout to the method: wait(timeout=...)."
 )
 
 
@@ -75,7 +75,7 @@ _ENDED_TASKS = 1000
 #: counter: more than can be drawn in a second, and below 2**63 until the year 2106.
 GENERATION_SHIFT = 31
 
-#: Beyond this multiple of the bounds, results are dropped even of calls that were already under way ...
+#: Beyond this multiple of the bounds, results are dropped even of calls that were already in flight ...
 _EXCESS = 2
 #: ... unless they are smaller than this.
 _SMALL_BYTES = 1 << 10
@@ -243,10 +243,10 @@ class Calls:
         """Return the answer to the calls of a session that is refused in this slot."""
         config = self._config
         text = (
-            f"Too many results are kept because their callers have not said that they have them: for this process "
-            f"(max_unacknowledged_bytes is {config.max_unacknowledged_bytes}) or for all (max_kept_bytes is "
-            f"{config.max_kept_bytes}). Take those of fewer calls at a time, or make them smaller. This call was not "
-            f"executed."
+            f"Too many results are kept that their callers have not acknowledged: for this process "
+            f"(max_unacknowledged_bytes is {config.max_unacknowledged_bytes}) or for all processes together (the "
+            f"limit, which grows with that setting, is {config.max_kept_bytes}). Keep fewer calls in flight, or "
+            f"return smaller results. This call was not executed."
         )
         return refuse(Overloaded(text))
 
@@ -280,8 +280,8 @@ class Calls:
         if is_over or self._kept_bytes + size > _EXCESS * config.max_kept_bytes:
             text = (
                 f"Call {seq} was executed, but its result of {size} bytes is not kept: there are {self._kept_bytes} "
-                f"bytes of results already that their callers have not said to have. Take those of fewer calls at a "
-                f"time, and look at the object before a retry."
+                f"bytes of results already that their callers have not acknowledged. Keep fewer calls in flight, and "
+                f"check the object before a retry."
             )
             return refuse(OutcomeUnknown(text))
         return answer
@@ -293,7 +293,7 @@ class Calls:
         if session_id is None and len(self._sessions) >= self._config.max_sessions:
             text = (
                 f"{len(self._sessions)} processes have a session in the ensemble, and max_sessions is "
-                f"{self._config.max_sessions}. One that ends makes room; or start another ensemble."
+                f"{self._config.max_sessions}. Wait until one exits, or start another ensemble."
             )
             self._applied.replies.append(as_reply(entry, refuse(Overloaded(text))))
             return
@@ -501,7 +501,7 @@ class Calls:
         """See ``Effects``."""
         session = self._sessions[waiter.session]
         if waiter.seq in session.parked:
-            raise RuntimeError("this call waits already: a replicated method can block once, as its last act")
+            raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")
         if self._parked >= self._config.max_parked_calls:
             # Checked only here: a call that need not wait may be the one that the others wait for.
             raise Overloaded(

@@ -368,7 +368,8 @@ def encode_class(cls: type) -> bytes:
     except Exception as error:  # Whatever a user's type raises when it is pickled.
         raise TypeError(
             f"The class {cls.__qualname__} cannot go to replicas, since {where_used(cls, pickler.last)} cannot be "
-            f"pickled: {type(error).__name__}: {said(error)}. Make it where it is used, or leave it out of the class."
+            f"pickled: {type(error).__name__}: {said(error)}. Create it where it is used, or leave it out of the "
+            f"class."
         ) from error
     if goes_by_value(cls):
         _encoded_classes[cls] = version_of(cls), buffer.getvalue()
@@ -426,7 +427,7 @@ class Finder:
         if type(pid) is bytearray:
             return pid
         if self._resolve is None:
-            raise pickle.UnpicklingError("a handle where none can be")
+            raise pickle.UnpicklingError("a handle is not allowed in this value")
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
@@ -715,7 +716,7 @@ def encode_exception(error: BaseException) -> bytes:
         except BaseException as another:  # User code may raise anything. The next attempt uses less of it.
             if is_out_of_memory(another):
                 raise
-    raise AssertionError("a text can be pickled")
+    raise AssertionError("a string can be pickled")
 
 
 def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseException:

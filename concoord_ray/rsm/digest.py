@@ -447,8 +447,8 @@ def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str
         called = called or "a method of that class"
         told += f"All replies agree, so one of the methods called {since} is to blame: {called}. "
     return told + (
-        "Methods must do the same on every replica: take time from concoord.now(), chance from concoord.random(), "
-        "sort what comes out of a set, and pass everything else as arguments."
+        "Methods must do the same on every replica: take time from concoord.now(), random numbers from "
+        "concoord.random(), sort what comes out of a set, and pass everything else as arguments."
     )
 
 

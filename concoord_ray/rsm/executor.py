@@ -365,7 +365,7 @@ class Executor(Calls):
         if existing is not None:
             other = self._objects.other_origin(existing.name or "", command.origin)
             if command.get_if_exists and other:
-                text = f"What is called {command.name!r} is a {other}, not a {command.origin}. Use another name."
+                text = f"The object called {command.name!r} is a {other}, not a {command.origin}. Use another name."
                 return refuse(ObjectExists(text))
             if command.get_if_exists:
                 return value(existing)

@@ -106,7 +106,7 @@ def readonly(method: _F) -> _F:
     It runs on the leader alone, after a majority of acceptors has confirmed that it still leads. Safe to retry.
     """
     if hasattr(method, _GUARD):
-        raise TypeError(f"{method.__name__} is guarded by @when, and what never enters the log cannot wait there")
+        raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")
     setattr(method, _READONLY, True)
     return method
 
@@ -191,7 +191,7 @@ def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
 
     def mark(method: _F) -> _F:
         if getattr(method, _READONLY, False):
-            raise TypeError(f"{method.__name__} is @readonly, and what never enters the log cannot wait there")
+            raise TypeError(f"{method.__name__} is @readonly, so it cannot be guarded by @when: a read cannot wait")
         setattr(method, _GUARD, _guard(guard, method))
         return method
 
@@ -222,7 +222,7 @@ class Guard(NamedTuple):
         given = {**self.defaults, **dict(zip(self.parameters, args, strict=False)), **kwargs}
         missing = [name for name in self.wanted if name not in given]
         if missing:
-            raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard wants to see")
+            raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard needs")
         return bool(self.function(instance, **{name: given[name] for name in self.wanted}))
 
 
@@ -238,8 +238,8 @@ def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
     for each in own:
         if each.name not in known and each.default is each.empty:
             raise TypeError(
-                f"the guard of {method.__name__} wants to see {each.name!r}, which is no parameter of "
-                f"{method.__name__}: it can name {', '.join(known) or 'none, for there are none'}"
+                f"the guard of {method.__name__} takes the argument {each.name!r}, which is not a parameter of "
+                f"{method.__name__}: it can name {', '.join(known) or 'none, since the method has no parameters'}"
             )
     return Guard(
         function,
@@ -304,7 +304,7 @@ def check_names(cls: type, methods: Mapping[str, int]) -> None:
     for name, flags in methods.items():
         if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
             raise ConfigurationError(
-                f"{cls.__qualname__}.{name} could not be called: {name!r} of a handle is its own. Give the "
+                f"{cls.__qualname__}.{name} could not be called: {name!r} is an attribute of every handle. Give the "
                 f"method another name, or, if only other methods call it, one that begins with _."
             )
 

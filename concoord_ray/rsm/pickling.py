@@ -248,7 +248,7 @@ class _Excerpt(StatePickler):
 
 
 def _cut(place: int) -> Any:
-    raise pickle.UnpicklingError(f"part {place} was cut out, and only who did it has it")
+    raise pickle.UnpicklingError(f"part {place} is stored separately, and cannot be unpickled alone")
 
 
 def told(error: BaseException) -> str:

@@ -360,9 +360,9 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
             f"{verdict.answered_below - 1}, their changes are undone."
         )
     return Quarantined(
-        f"{_described(info, verdict)}{sharing} This call was not executed, or waits no more.{calls} Give it fixed code "
-        f"with concoord.upgrade({target}, NewClass), continue from its last good state with concoord.resume({target}), "
-        f"or concoord.delete({target})."
+        f"{_described(info, verdict)}{sharing} This call was not executed, or is no longer waiting.{calls} Give it "
+        f"fixed code with concoord.upgrade({target}, NewClass), continue from its last good state with "
+        f"concoord.resume({target}), or concoord.delete({target})."
     )
 
 

@@ -228,7 +228,7 @@ class Readings:
         return self._replica.confirmed_nonce >= self._confirming.nonce
 
     def flushes_at_once(self) -> bool:
-        """Return whether reads wait for a confirmation round, and none is under way; or one has ended."""
+        """Return whether reads wait for a confirmation round, and none is in flight; or one has ended."""
         if self._confirming is not None:
             return self._replica.confirmed_nonce >= self._confirming.nonce
         return bool(self._waiting) and self._replica.may_confirm
@@ -375,7 +375,7 @@ class Service:
     def flushes_at_once(self) -> bool:
         """Return whether to ``flush`` now, not at the end of the loop's turn, since waiting would batch no more.
 
-        That is so if no slot or confirmation round is under way, whose end would bring more commands or reads.
+        That is so if no slot or confirmation round is in flight, whose end would bring more commands or reads.
         """
         if self._backlog.waiting:
             return self.replica.leader.has_window(1)

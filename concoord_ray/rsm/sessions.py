@@ -143,14 +143,14 @@ class EndedSessions:
         calls = self._calls.get(session)
         if self._has_forgotten if calls is None else seq in calls.executed:
             return OutcomeUnknown(
-                f"{ended}Call {seq} was, or may have been, executed before that, and its result is gone. Look at the "
+                f"{ended}Call {seq} was, or may have been, executed before that, and its result is gone. Check the "
                 f"object before a retry."
             )
         if calls is not None and seq in calls.waited:
             return SessionExpired(
-                f"{ended}What it held was released, and this call waits no more. What its method did before it began "
-                f"to wait is done: a retry is safe if the method only waits, as acquire does. The next call opens a "
-                f"new session."
+                f"{ended}What it held was released, and this call is no longer waiting. What its method did before "
+                f"waiting remains in effect: a retry is safe if the method only waits, as acquire does. The next call "
+                f"opens a new session."
             )
         return SessionExpired(
             f"{ended}What it held was released, and this call was not executed. The next call opens a new session."

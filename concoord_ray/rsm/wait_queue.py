@@ -175,8 +175,8 @@ class Primitive:
 
 def _no_copy(primitive: Primitive) -> str:
     return (
-        f"a {type(primitive).__name__} cannot be copied: it is the one that calls wait in, and that processes hold. "
-        f"Copy the other attributes of the object alone; to undo, put those back."
+        f"a {type(primitive).__name__} cannot be copied: waiting calls and holders refer to this instance. Copy the "
+        f"other attributes of the object alone; to undo, put those back."
     )
 
 

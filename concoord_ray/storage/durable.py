@@ -256,7 +256,7 @@ class DurableStorage:
             code = getattr(error, "sqlite_errorname", None) or type(error).__name__
             raise StorageFailed(
                 f"{self._path}: commit {self._account.commit} failed: {error} ({code}). Nothing is written any more. "
-                "Make room on the disk or mend it, then restart the acceptor: it has all that it ever acknowledged."
+                f"Make room on the disk or fix it, then restart the acceptor: it has all that it ever acknowledged."
             ) from error
 
     def _append(self, records: Sequence[Stored]) -> None:
@@ -437,7 +437,7 @@ def _served_mark(path: Path) -> WatermarkRecord | None:
     """Return the watermark of a database in which something was acknowledged, None if there is none."""
     mark = read_watermark(path.parent)
     if mark is None and (path.exists() or log_of(path).exists()):
-        raise corrupt(path, "its watermark, which is made before it, is gone")
+        raise corrupt(path, "its watermark, which is created first, is gone")
     return mark if mark is not None and mark.commit > 0 else None
 
 
@@ -522,7 +522,7 @@ def _check_mark(path: Path, identity: DataIdentity | None, commit: int, mark: Wa
     acknowledged data are lost.
     """
     if identity is None:
-        raise corrupt(path, "table records: the row that says whose data it is is gone")
+        raise corrupt(path, "table records: the row that identifies the member is missing")
     if identity != mark.identity:
         raise corrupt(
             path,
@@ -663,11 +663,11 @@ def from_row(row: Row) -> Content:
     except TypeError as error:
         raise ValueError("its content is not bytes") from error
     if checksum != row.checksum:
-        raise ValueError("its checksum is not that of its content")
+        raise ValueError("its checksum does not match its content")
     try:
         content: Content = _decode(row.content)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"its content is no record of this version: {error}") from error
+        raise ValueError(f"its content is not a record of this version: {error}") from error
     if _key_of(content) != row.key():
         raise ValueError(f"it is where {Key(*_key_of(content))} was written")
     return content
@@ -713,11 +713,13 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
         return None
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if len(content) <= _NUMBER.size or _hash(content) != checksum:
-        raise StorageCorrupt(f"{path}: its {len(data)} bytes are not the number of a commit, whose it is, a checksum.")
+        raise StorageCorrupt(
+            f"{path}: its {len(data)} bytes are not a valid watermark (commit number, member, checksum)."
+        )
     try:
         return WatermarkRecord(_NUMBER.unpack_from(content)[0], _decode_identity(content[_NUMBER.size :]))
     except msgspec.MsgspecError as error:
-        raise StorageCorrupt(f"{path}: it does not say whose it is as this version does: {error}") from error
+        raise StorageCorrupt(f"{path}: its member record cannot be decoded: {error}") from error
 
 
 class Watermark:
@@ -782,7 +784,7 @@ def explained(path: Path) -> Iterator[None]:
         yield
     except (sqlite3.Error, UnicodeError) as error:  # Some of SQLite's messages quote bytes that are no text.
         if isinstance(error, sqlite3.OperationalError) and str(error).startswith(_MACHINE):
-            raise StorageFailed(f"{path}: {error}. Mend the disk or its permissions, then start again.") from error
+            raise StorageFailed(f"{path}: {error}. Fix the disk or its permissions, then start again.") from error
         raise corrupt(path, f"SQLite cannot read it: {error}") from error
 
 

@@ -70,7 +70,7 @@ def machine_faults(place: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StorageFailed(f"{place}: {error}. Mend the disk or its permissions, then start again.") from error
+        raise StorageFailed(f"{place}: {error}. Fix the disk or its permissions, then start again.") from error
 
 
 def sync(descriptor: int) -> None:
@@ -232,7 +232,7 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
     while (found := _open_free(places_of(directory), opener)) is None:
         if time.monotonic() >= until_s:
             fresh = directory.with_name(f"{directory.name}.{places_of(directory)[-1].number + 1}")
-            logger.warning("other processes have every directory of this member; it begins with %s", fresh)
+            logger.warning("other processes have every directory of this member; it starts with %s", fresh)
             return opener(fresh)
         time.sleep(_LOOK_AGAIN_S)
     return found
@@ -297,7 +297,9 @@ def checked_target(path: str | Path) -> Path:
         what = "a directory" if target.is_dir() else "no ordinary file"
         raise ConfigurationError(f"path={str(path)!r}: this is {what}. Give the path of the file to write.")
     if not target.parent.is_dir():
-        raise ConfigurationError(f"path={str(path)!r}: there is no directory {target.parent} on this machine. Make it.")
+        raise ConfigurationError(
+            f"path={str(path)!r}: there is no directory {target.parent} on this machine. Create it."
+        )
     if not os.access(target.parent, os.W_OK | os.X_OK):
         raise ConfigurationError(f"path={str(path)!r}: this process may not write to the directory {target.parent}.")
     return target
@@ -351,7 +353,7 @@ def is_seed(path: Path) -> bool:
 def _read_header(path: Path, file: BinaryIO) -> FileHeader:
     preamble = file.read(_PREAMBLE.size)
     if len(preamble) < _PREAMBLE.size or not preamble.startswith(_MAGIC):
-        raise _corrupt(path, "it does not begin as a snapshot does")
+        raise _corrupt(path, "it does not start with a snapshot header")
     _, version, header_bytes = _PREAMBLE.unpack(preamble)
     checksum, encoded = file.read(_CHECKSUM_BYTES), file.read(header_bytes)
     if _digest((preamble, encoded), _CHECKSUM_BYTES) != checksum:

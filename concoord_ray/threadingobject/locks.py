@@ -414,7 +414,7 @@ class DMultiLock(Primitive):
     def __init__(self, locks: Iterable[Any]) -> None:
         self._locks = tuple(dict.fromkeys(map(lock_of, locks)))
         if not self._locks:
-            raise ValueError("a MultiLock is made of one lock or more, and was given none")
+            raise ValueError("a MultiLock needs at least one lock")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {list(self._locks)}>"

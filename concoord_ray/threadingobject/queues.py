@@ -141,8 +141,8 @@ class DQueue(Primitive):
             raise ValueError("task_done() called too many times")
         if self._holdings is not None and not self._holdings.has(owner.scope, n):
             raise ValueError(
-                f"task_done() for {n}, and this process or Ray task has not taken so many that are not done: what it "
-                f"had when its session ended was given to others"
+                f"task_done() for {n} items, but this process or Ray task has fewer unfinished ones. If its session "
+                f"expired, its items were redelivered"
             )
         current().effects.changing()
         if self._holdings is not None:

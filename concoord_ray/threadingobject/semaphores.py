@@ -206,7 +206,7 @@ class DSemaphore(Primitive):
         n = at_least_one(n)
         call = current()
         if self._holders_only and not self._holdings.has(call.owner.scope, n):
-            raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold so many")
+            raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
         if self._bound is not None and self._value + n > self._bound:
             raise ValueError("Semaphore released too many times")
         call.effects.changing()
@@ -296,4 +296,4 @@ def _permits(value: int) -> int:
 
 
 def _too_many(n: int, bound: int) -> str:
-    return f"{n} permits can never be had at once: this semaphore has {bound}"
+    return f"{n} permits can never be acquired at once: this semaphore has {bound}"

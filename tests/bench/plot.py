@@ -25,7 +25,7 @@ def draw(path: Path, alone: Mapping[str, Samples], by_clients: Mapping[str, Mapp
     left.set(xscale="log", xlabel="milliseconds", ylabel="share of the calls", title="One call at a time")
     for name, per_s in by_clients.items():
         right.plot(list(per_s), list(per_s.values()), marker="o", label=name)
-    right.set(xscale="log", yscale="log", xlabel="calls under way", ylabel="calls a second", title="Many at once")
+    right.set(xscale="log", yscale="log", xlabel="calls in flight", ylabel="calls a second", title="Many at once")
     left.set_xticks(_TICKS_MS, map(str, _TICKS_MS))
     left.minorticks_off()
     right.minorticks_off()

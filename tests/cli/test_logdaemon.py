@@ -79,7 +79,7 @@ def test_logdaemon_ends_when_its_output_is_closed() -> None:
         (["-a", "192.0.2.7"], "cannot listen on 192.0.2.7:12000"),
         (["-f", "/"], "--file /: Is a directory"),
         (["-f", "/no/such/directory/log"], "No such file or directory"),
-        (["-f", "log", "--files", "0"], "give numbers from one on"),
+        (["-f", "log", "--files", "0"], "give numbers of at least 1"),
     ],
 )
 def test_invalid_arguments_are_refused_in_one_line(

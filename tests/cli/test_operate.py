@@ -77,9 +77,9 @@ def test_the_headline_says_who_leads_and_whether_a_majority_votes() -> None:
 def test_the_headline_reports_a_lost_majority() -> None:
     lost = dataclasses.replace(STATUS, leader=None, acceptors=(member("acceptor", 0), *STATUS.acceptors[1:2] * 2))
     assert status_as_text(lost).splitlines()[0] == (
-        "Ensemble 'default', epoch 0: NO MAJORITY of acceptors votes, no call is executed. Bring the others back: what "
-        "is known of them stands below. Only if they are lost for good, or began without memory, go on with what is "
-        "left: concoord recover"
+        "Ensemble 'default', epoch 0: NO MAJORITY of acceptors votes, no call is executed. Bring the others back: "
+        "their last known state is shown below. Only if they are lost for good, or started without data, go on with "
+        "what is left: concoord recover"
     )
 
 
@@ -114,15 +114,15 @@ def test_each_member_has_a_line_with_its_state() -> None:
     ]
     assert lines_of(STATUS, "acceptor")[1::2] == [
         "acceptor 1 does not vote 01234567 101 192.0.2.1:4001",
-        "acceptor 1: began without memory, and does not vote before a view change",
+        "acceptor 1: started without data, and does not vote before a view change",
     ]
     assert lines_of(STATUS, "registry") == ["registry 0 does not answer"]
     assert lines_of(STATUS, "gateway")[0].startswith("gateway serves 01234567")
 
 
 def test_the_status_says_how_many_nodes_may_fail() -> None:
-    status = dataclasses.replace(STATUS, tolerates_node_failures=1, warnings=("a resize is under way.",))
-    assert "Node failures tolerated: 1.\nWarning: a resize is under way." in status_as_text(status)
+    status = dataclasses.replace(STATUS, tolerates_node_failures=1, warnings=("a resize is in progress.",))
+    assert "Node failures tolerated: 1.\nWarning: a resize is in progress." in status_as_text(status)
     assert (STATUS.is_ready, status.is_ready) == (True, False)
 
 

@@ -103,7 +103,7 @@ def test_joining_fails_with_a_wrong_token_object_or_storage(capsys: pytest.Captu
         endpoint = Endpoint("127.0.0.1", 0, lambda: ticket, token=TOKEN)
         there = ("-b", f"127.0.0.1:{endpoint.address[1]}")
         try:
-            assert "another token" in refusal(capsys, "acceptor", *there, "-t", "a guess")
+            assert "a different token" in refusal(capsys, "acceptor", *there, "-t", "a guess")
             assert "has counter.Counter, not lock.Lock" in refusal(
                 capsys, "replica", *there, "-t", TOKEN, "-o", "lock.Lock"
             )

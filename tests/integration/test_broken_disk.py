@@ -44,7 +44,7 @@ def storage(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 def test_init_fails_at_once_if_the_storage_path_is_unusable(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigurationError, match=r"acceptor 0.*Mend the disk"):
+    with pytest.raises(ConfigurationError, match=r"acceptor 0.*Fix the disk"):
         own_ensemble("nowhere", storage=str(tmp_path / "file" / "data"), acceptors=1, replicas=1)
     with pytest.raises(ConfigurationError, match="no ensemble"):
         concoord.status("nowhere")

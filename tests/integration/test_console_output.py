@@ -47,8 +47,8 @@ def test_an_unusable_storage_path_is_reported_once(drivers: Drivers, tmp_path: P
     printed = driver.finish()
     assert len(printed) == 2
     for line, cause in zip(printed, ("File exists", "No such file or directory"), strict=True):
-        assert "for want of acceptor 0, acceptor 1, acceptor 2, replica 0, replica 1, replica 2" in line
-        assert line.count(cause) == line.count("Mend the disk") == 1
+        assert "without acceptor 0, acceptor 1, acceptor 2, replica 0, replica 1, replica 2" in line
+        assert line.count(cause) == line.count("Fix the disk") == 1
     assert "Traceback" not in driver.stderr()
     assert "Unhandled error" not in driver.stderr()
 

@@ -145,7 +145,7 @@ def test_init_refuses_an_ensemble_whose_recovery_was_interrupted(
         backup=str(tmp_path / "backup"),
     )
     assert recovering.line() == "dies"
-    with pytest.raises(concoord.ConfigurationError, match=r"recovery.*not ended.*source="):
+    with pytest.raises(concoord.ConfigurationError, match=r"recovery.*not finished.*source="):
         concoord.init(old.name, timeout_s=1.0)
     # A later start ignores the snapshots that the interrupted recovery has left on the disk.
     concoord.shutdown(old.name)

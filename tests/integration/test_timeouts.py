@@ -134,7 +134,7 @@ def test_every_call_ends_while_all_replicas_are_paused(sleeping: str) -> None:
     assert all(took_s < LIMIT_S + GRACE_S + SLACK_S for _, took_s in bounded)
     for error, took_s in unbounded:
         assert isinstance(error, (concoord.QuorumLost, concoord.OutcomeUnknown)), error
-        assert "stands still" in str(error)
+        assert "hangs" in str(error)
         assert took_s < 4.0 + SLACK_S
     for error, took_s in unsent:
         assert isinstance(error, concoord.CallTimeout), error

@@ -72,7 +72,7 @@ class Terminals:
         """Start a nameserver for semaphoredomain, and return its address."""
         port = str(free_port())
         terminal = self.type("nameserver", "-n", "semaphoredomain", "-o", NAME, "-b", boot, "-t", "1", "-p", port)
-        assert terminal.line() == f"semaphoredomain is answered for at 127.0.0.1:{port}. Ctrl-C ends this."
+        assert terminal.line() == f"semaphoredomain is served at 127.0.0.1:{port}. Ctrl-C ends this."
         return f"127.0.0.1:{port}"
 
     def python(self, *lines: str) -> Driver:

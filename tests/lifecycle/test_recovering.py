@@ -85,7 +85,7 @@ def test_init_waits_for_the_end_of_a_recovery(lost: Cluster) -> None:
     lost.at("seed", seeding)
     recovering = Elsewhere(lambda: ensemble.recover("here"))
     seeding.wait()
-    with pytest.raises(ConfigurationError, match=r"recovery.*not ended.*concoord\.recover\('here'\)"):
+    with pytest.raises(ConfigurationError, match=r"recovery.*not finished.*concoord\.recover\('here'\)"):
         ensemble.init("here", timeout_s=0.0)
     waiting = Elsewhere(lambda: ensemble.init("here"))
     seeding.go_on()
@@ -226,7 +226,7 @@ def test_recover_fails_if_another_process_decides_the_view(lost: Cluster) -> Non
         records.propose_view(holder(), other)
 
     lost.at("seeded", begin)
-    with pytest.raises(ConfigurationError, match="begun by somebody else, at slot 0, not 500"):
+    with pytest.raises(ConfigurationError, match="started by another process, at slot 0, not 500"):
         ensemble.recover("here")
 
 

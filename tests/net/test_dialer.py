@@ -251,7 +251,7 @@ def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
     with caplog.at_level(logging.WARNING):
         run(new_loop, main())
     # The same failure again and again is one warning.
-    assert caplog.text.count("was not through within 0.02 s") == 1
+    assert caplog.text.count("did not finish within 0.02 s") == 1
 
 
 def test_close_during_a_dial_leaves_no_connection(new_loop: Loop) -> None:

@@ -81,7 +81,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
         await until(lambda: replica.node.own_report().view is not None)
         executor = Executor(it.ensemble)
         executor.next_slot = 500
-        with pytest.raises(ConfigurationError, match=r"has begun already.*concoord\.recover"):
+        with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
             await replica.seed(bytes(executor.snapshot()))
         await replica.stop()
 

@@ -333,4 +333,4 @@ def test_the_timeout_of_a_condition_wait_says_that_the_lock_was_released() -> No
     told, _ = client.send(Cancel(client.park(condition, "wait"), timed_out=True))
     assert other.call(condition, "acquire", blocking=False) is True
     assert "had no effect" not in text(told)
-    assert "Condition.wait has given its lock up" in text(told)
+    assert "Condition.wait has released its lock" in text(told)

@@ -229,7 +229,9 @@ def test_waiting_calls_with_different_arguments_are_limited(monkeypatch: pytest.
 
 
 def test_guards_with_unknown_parameters_are_refused_by_the_decorator() -> None:
-    with pytest.raises(TypeError, match=r"the guard of take wants to see 'k', which is no parameter of take.* n"):
+    with pytest.raises(
+        TypeError, match=r"the guard of take takes the argument 'k', which is not a parameter of take.* n"
+    ):
 
         class _Mistaken:
             @when(lambda self, k: k)

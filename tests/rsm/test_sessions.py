@@ -150,9 +150,7 @@ class Tally:
         self.count += 1
 
 
-@pytest.mark.parametrize(
-    ("method", "told"), [("count_and_wait", "began to wait is done"), ("wait_and_count", "not ex")]
-)
+@pytest.mark.parametrize(("method", "told"), [("count_and_wait", "remains in effect"), ("wait_and_count", "not ex")])
 def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_begun(method: str, told: str) -> None:
     log = Log()
     dead = log.open()

@@ -484,7 +484,7 @@ class RealDisk:
         if me == self._member:
             served = ServedAsWritten().check(me, records, self._written, self._under_way)
             if self._under_way:
-                self.count(f"commits under way that {'vanished' if served is self._written else 'survived'}")
+                self.count(f"commits in flight that {'vanished' if served is self._written else 'survived'}")
             if self._damage:
                 self.count("damage without effect")
             self._written = served

@@ -195,7 +195,7 @@ def put_back_an_old_row(directory: Path) -> None:
         (rows_changed("UPDATE records SET slot=99 WHERE slot=20"), r"accepted \(slot 99.* where accepted \(slot 20"),
         (rows_changed("UPDATE records SET kind=9 WHERE slot=20"), r"kind 9 \(slot 20.* where accepted"),
         (rows_changed("UPDATE records SET checksum=1 WHERE slot=20"), r"accepted \(slot 20, epoch 0\): its checksum"),
-        (rows_changed("UPDATE records SET content=x'00' WHERE slot=20"), "its checksum is not that of its content"),
+        (rows_changed("UPDATE records SET content=x'00' WHERE slot=20"), "its checksum does not match its content"),
         (rows_changed("UPDATE records SET content='text' WHERE slot=20"), "its content is not bytes"),
         (
             rows_changed(

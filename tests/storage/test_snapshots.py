@@ -151,7 +151,7 @@ def test_damaged_snapshots_are_set_aside_and_the_previous_one_is_read(
         (tmp_path / name(2)).write_bytes((tmp_path / name(1)).read_bytes())
         with caplog.at_level(logging.WARNING, logger=storage_files.__name__):
             assert files.newest() == (1, b"at 1")
-        assert f"{name(3)}: it does not begin as a snapshot does" in caplog.text
+        assert f"{name(3)}: it does not start with a snapshot header" in caplog.text
         assert f"{name(2)}: it holds the snapshot of slot 1" in caplog.text
         assert names(tmp_path) == [name(1), f"{name(2)}.corrupt", f"{name(3)}.corrupt"]
         (tmp_path / name(1)).write_bytes(b"")
@@ -186,7 +186,7 @@ def test_a_failed_fsync_leaves_no_file(tmp_path: Path, monkeypatch: pytest.Monke
         files.write(1, b"first")
         with monkeypatch.context() as patched:
             patched.setattr("concoord_ray.storage.files.sync", fail)
-            with pytest.raises(StorageFailed, match=rf"{name(2)}: .*Input/output error.*Mend the disk"):
+            with pytest.raises(StorageFailed, match=rf"{name(2)}: .*Input/output error.*Fix the disk"):
                 files.write(2, b"second")
         assert names(tmp_path) == [name(1)]
         files.write(2, b"second again")

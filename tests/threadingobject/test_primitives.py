@@ -156,7 +156,7 @@ class Ledger:
 @pytest.mark.parametrize("make", KINDS)
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy])
 def test_a_primitive_refuses_to_be_copied(make: Callable[[], Any], copied: Callable[[Any], Any]) -> None:
-    with pytest.raises(TypeError, match=r"cannot be copied: it is the one that calls wait in"):
+    with pytest.raises(TypeError, match=r"cannot be copied: waiting calls and holders"):
         copied(make())
 
 
