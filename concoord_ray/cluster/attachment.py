@@ -28,7 +28,7 @@ from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery
 from concoord_ray.cluster.environment import gateway_on
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject
+from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
@@ -38,7 +38,7 @@ from concoord_ray.rsm.command import Command
 
 #: Longest wait for a gateway to start, and the intervals of checks for it and of requests to Ray meanwhile.
 _GATEWAY_TIMEOUT_S = 60.0
-_POLL_S = 0.001
+_POLL_S = 0.002
 _ASK_AGAIN_S = 0.5
 
 
@@ -96,18 +96,22 @@ class Attachment:
         # process. Nor would Ray tell a worker when others have dropped such a ref, so it would never be idle.
         return None if is_worker() else own_refs()
 
-    def gateway(self, deadline_s: float | None) -> Any:
-        """Return the actor of this node's gateway. Blocks while no gateway has promised this process to stay."""
+    def gateway(self) -> Any:
+        """Return the actor of this node's gateway, for the ref of a call that has started.
+
+        Blocks until a gateway has promised this process to stay: the refs of one that retires would fail.
+        """
         client, link = self.client, self.client.caller.gateway
-        began_s = time.monotonic()
-        ask_at_s = began_s
+        began_s = ask_at_s = time.monotonic()
         while (member := link.member) is None and not client.is_on_loop:
-            client.check_open()
             now_s = time.monotonic()
-            if now_s > (deadline_s or began_s + _GATEWAY_TIMEOUT_S):
-                raise CallTimeout(
-                    f"This node's gateway, which .remote() needs, was not ready within {now_s - began_s:.1f} s. The "
-                    f"call was not sent: retry, or call the method directly. concoord.status() lists the gateways."
+            if client.is_closed:
+                raise client.caller.closed_error(may_have_run=True)
+            if now_s > began_s + _GATEWAY_TIMEOUT_S:
+                raise OutcomeUnknown(
+                    f"This node's gateway, which supplies ObjectRefs, did not start within {_GATEWAY_TIMEOUT_S:.0f} s: "
+                    f"see concoord.status(). The call may have been executed; any grant is released. Check the object "
+                    f"before a retry. Direct calls need no gateway."
                 )
             if now_s >= ask_at_s:
                 ask_at_s = now_s + _ASK_AGAIN_S

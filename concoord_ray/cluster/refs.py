@@ -17,7 +17,7 @@ import ray
 from concoord_ray.client.calls import GIVES_BACK, PARKS, EncodedError, PendingCall, for_reader, portable
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment
-from concoord_ray.errors import ConcoordError, FrameTooLarge, OutcomeUnknown
+from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.ray_private import OwnRefs, on_end
 from concoord_ray.roles.wire import Result
 from concoord_ray.rsm.codec import encode, encode_exception
@@ -49,14 +49,15 @@ def start_for_ref(
         window.leave(call)
         handles.clear()
 
+    client.check_open()
     window.wait(call)
     try:
         window.enter(call)
         if own_refs is None or arguments or call.flags & _CANCELLABLE:
             return _by_gateway(attachment, call, arguments, handles, finished)
         return _by_driver(client, own_refs, call, finished)
-    except BaseException as error:
-        if not isinstance(error, ConcoordError) and not (arguments and call.flags & GIVES_BACK):  # An interrupt.
+    except BaseException:
+        if not (arguments and call.flags & GIVES_BACK):  # Such a release starts when it has its arguments.
             client.cancel(call)
         finished()
         raise
@@ -96,13 +97,12 @@ def _by_gateway(
     finished: Callable[[], None],
 ) -> ray.ObjectRef[Any]:
     client, caller = attachment.client, attachment.client.caller
-    gateway = attachment.gateway(None if call.flags & GIVES_BACK else call.deadline_s)
     if arguments:
         client.on_loop(caller.set_timer, call)
         _begin_with_values(client, call, arguments, handles)
     else:
         client.begin(call)  # First, so that the leader works while Ray does.
-    ref: ray.ObjectRef[Any] = gateway.collect.remote()
+    ref: ray.ObjectRef[Any] = attachment.gateway().collect.remote()
     key = ref.task_id().hex()
 
     def resolved(error: BaseException | None) -> None:
