@@ -17,6 +17,7 @@ import gc
 import logging
 import os
 import threading
+import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
@@ -271,8 +272,14 @@ class RoleActor:
             f"{decoded.role} {decoded.index} of {decoded.name}", level=config.log_level, log_to=config.log_to
         )
         context = ray.get_runtime_context()
-        host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
-        place = HostInfo(host, context.get_node_id(), os.getpid())
+        with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
+            warnings.simplefilter("ignore", DeprecationWarning)
+            place = HostInfo(
+                str(ray.util.get_node_ip_address()),  # type: ignore[no-untyped-call]
+                context.get_node_id(),
+                os.getpid(),
+                await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
+            )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
         EventRecorder(Plan.of(decoded)).start()

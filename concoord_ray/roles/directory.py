@@ -55,6 +55,8 @@ class HostInfo(msgspec.Struct, frozen=True):
     host: str
     node_id: str
     pid: int
+    #: Whether Ray has started this actor before.
+    is_restarted: bool = False
 
 
 def gateway_index(node_id: str) -> int:

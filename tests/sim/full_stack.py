@@ -160,7 +160,7 @@ class FullStack(Cluster[Life]):
         self._remote.use(gateway)
 
     def _start_member(self, host: Host, member: Member) -> Life:
-        return Life(self._new_process(host, member), self._config_of(host), self)
+        return Life(self._new_process(host, member), self._config_of(host), self, is_restarted=host.run_id > 0)
 
     def _new_process(self, host: Host, member: Member) -> Process:
         process = Process(host, self._tcp, self.watch, member, self.scenario.lag_s)

@@ -348,13 +348,13 @@ class Discovery:
 class Life:
     """One life of a member: the process, and its role once that has started. Stands for the Ray actor."""
 
-    def __init__(self, process: Process, config: Config, ray: Ray) -> None:
+    def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool) -> None:
         self.process = process
         process.has_storage = bool(config.storage)
         self.host = process.host
         self.role: Any = None
         self.begun = asyncio.Event()
-        place = HostInfo(self.host.name, self.host.name, self.host.run_id)
+        place = HostInfo(self.host.name, self.host.name, self.host.run_id, is_restarted)
         make = _ROLES[process.member.role]
         process.spawn(self._begin(lambda: make(boot_of(process.member, config), place, Discovery(ray)), config))
 
