@@ -13,6 +13,7 @@ from concoord_ray.client.blocks import ContextManager, Taking
 from concoord_ray.decorator import ReplicatedClass, replicated
 from concoord_ray.ensemble import DEFAULT_ENSEMBLE
 from concoord_ray.handle import Handle, Method
+from concoord_ray.objects import subclasses
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -308,10 +309,8 @@ else:
 
 
 def _replicate(cls: Callable[P, Any], handle: type[H]) -> ReplicatedClass[P, H]:
-    """Return a replicated subclass, so that the class in ``objects`` itself can still be called anywhere."""
-    base = cast("type[Any]", cls)
-    subclass = type(base.__name__, (base,), {"__module__": __name__, "__doc__": base.__doc__})
-    return cast("ReplicatedClass[P, H]", replicated(subclass))
+    """Return the replicated subclass of a class in ``objects``."""
+    return cast("ReplicatedClass[P, H]", replicated(getattr(subclasses, cls.__name__)))
 
 
 AtomicLong = _replicate(objects.AtomicLong, AtomicLongHandle)

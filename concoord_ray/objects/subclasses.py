@@ -1,0 +1,10 @@
+"""The classes that ``shipped`` decorates, so that those of ``objects`` can still be called anywhere.
+
+They are created here because executors load them, and must not import Ray: that takes half a second and starts threads.
+"""
+
+from concoord_ray import objects
+
+for _name in objects.__all__:
+    _base = getattr(objects, _name)
+    globals()[_name] = type(_name, (_base,), {"__module__": "concoord_ray.shipped", "__doc__": _base.__doc__})
