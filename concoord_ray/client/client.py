@@ -321,8 +321,8 @@ class Client:
 
     def off_loop(self, callback: Callable[[], object]) -> None:
         """Run what may block, or runs user code, on the client's second thread."""
-        if self._is_ending:
-            in_background(callback)
+        if self.is_closed and not self.is_on_loop:  # That thread may have ended.
+            callback()
         else:
             self._callbacks.put(callback)
 
