@@ -23,7 +23,7 @@ _MAX_INT = (1 << 63) - 1
 #: Times that must be at least this many times another, and what would happen otherwise.
 _NOT_BELOW = (
     ("session_ttl_s", 4, "heartbeat_interval_s", "live clients would expire"),
-    ("election_timeout_s", 2, "heartbeat_interval_s", "leaders that live would be deposed"),
+    ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
 )
 
 
@@ -70,11 +70,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Time without a leader before a call fails with QuorumLost.
     quorum_timeout_s: float = 15.0
     #: Timeout for cancelling a call whose own timeout is over; after it the call ends with OutcomeUnknown.
-    withdrawal_grace_s: float = 3.0
+    cancel_timeout_s: float = msgspec.field(default=3.0, name="withdrawal_grace_s")  # Its name in stored data.
     #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
     method_timeout_s: float = 30.0
 
-    # Calls under way. Beyond these limits calls wait, or fail with Overloaded.
+    # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.
     max_frame_bytes: int = 64 << 20
     #: Unfinished calls of one process: of those that may wait for long, and of all others, each.
@@ -92,7 +92,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Commands wait while the part of the log that some replica still needs is longer than this.
     max_log_bytes: int = 256 << 20
     #: Slots between comparisons of the replicas' states, which find methods that are not deterministic.
-    checkpoint_interval_slots: int = 1000
+    digest_interval_slots: int = msgspec.field(default=1000, name="checkpoint_interval_slots")  # As stored.
 
     # The replicated state. Beyond these limits new calls fail with Overloaded.
     #: Processes that use the ensemble at once.
@@ -120,16 +120,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return 2.5 * self.heartbeat_interval_s
 
     @property
-    def max_calls_per_gateway(self) -> int:
-        """The most unfinished calls, of each kind, in one gateway, which serves all processes of its node."""
-        return max(200_000, 2 * self.max_calls_per_process)
-
-    @property
-    def max_bytes_per_gateway(self) -> int:
-        """The limit for the arguments of one gateway's unfinished calls, of each kind."""
-        return max(1 << 30, 4 * self.max_bytes_per_process)
-
-    @property
     def max_kept_bytes(self) -> int:
         """The limit for the unconfirmed results of all processes together."""
         return max(1 << 30, 4 * self.max_unacknowledged_bytes)
@@ -150,7 +140,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             if isinstance(value, float) and not 0 < value < math.inf:
                 raise ConfigurationError(f"{name}={value!r}: give a positive number of seconds.")
             if isinstance(value, int) and value < 1:
-                raise ConfigurationError(f"{name}={value!r}: nothing would get through; give a positive number.")
+                raise ConfigurationError(f"{name}={value!r}: give a positive number.")
             if isinstance(value, int) and value > _MAX_INT:
                 raise ConfigurationError(f"{name}={value!r}: give a number up to {_MAX_INT}.")
         if self.max_frame_bytes > LARGEST_FRAME_BYTES:

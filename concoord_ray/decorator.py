@@ -23,7 +23,7 @@ import msgspec
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
 from concoord_ray.cluster.environment import differing_libraries
-from concoord_ray.cluster.refs import Lifeline
+from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
 from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, get, init
@@ -79,7 +79,7 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return the same class with other options, by Ray's convention.
 
         ``name``: the name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a
-        name it exists until no process can reach it any more, as Ray's actors do; see ``cluster.refs``.
+        name it exists until no process can reach it any more, as Ray's actors do; see ``cluster.lifelines``.
         ``get_if_exists``: use the object of that name if there is one. It stays as it is, with a warning if it is of
         another version of this class (EditedClassWarning), or was created with other arguments (ArgumentsIgnored). If
         it is of another class, ObjectExists is raised. ``ensemble``: the ensemble that has the object.
@@ -285,9 +285,9 @@ def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
         for about in (info.about, creation.about)
     )
     text = (
-        f"The object called {info.name!r} exists, and was made from another version of {creation.origin} ({theirs}) "
-        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
-        f"its state: concoord.upgrade({info.name!r}, {cls.__name__})."
+        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} "
+        f"({theirs}) than the one here ({ours}). Its methods do what the other version says. To give it the code "
+        f"here, and keep its state: concoord.upgrade({info.name!r}, {cls.__name__})."
     )
     _warn(text, EditedClassWarning)
 
@@ -347,7 +347,7 @@ def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:
     if others:
         made = ", ".join(f"{name}={info.given[name]}" for name in others)
         ignored = ", ".join(f"{name}={said[name]}" for name in others)
-        text = f"The {info.class_name} called {info.name!r} exists and was made with {made}; {ignored} is ignored."
+        text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
         _warn(text, ArgumentsIgnored)
 
 

@@ -22,13 +22,13 @@ from concoord_ray.errors import ConfigurationError
         ({"heartbeat_interval_s": 0.0}, "positive number of seconds"),
         ({"session_ttl_s": float("nan")}, "positive number of seconds"),
         ({"election_timeout_s": float("inf")}, "positive number of seconds"),
-        ({"max_sessions": 0}, "nothing would get through"),
-        ({"checkpoint_interval_slots": 0}, "nothing would get through"),
-        ({"max_frame_bytes": -1}, "nothing would get through"),
+        ({"max_sessions": 0}, "give a positive number"),
+        ({"digest_interval_slots": 0}, "give a positive number"),
+        ({"max_frame_bytes": -1}, "give a positive number"),
         ({"max_frame_bytes": LARGEST_FRAME_BYTES + 1}, f"at most {LARGEST_FRAME_BYTES} bytes"),
         ({"placement": "spread"}, "use SPREAD"),
         ({"session_ttl_s": 0.3}, "4 times heartbeat_interval_s .* live clients would expire"),
-        ({"election_timeout_s": 0.15}, "2 times heartbeat_interval_s .* leaders that live"),
+        ({"election_timeout_s": 0.15}, "2 times heartbeat_interval_s .* live leaders"),
     ],
 )
 def test_invalid_settings_are_refused(settings: dict[str, Any], reason: str) -> None:
@@ -40,13 +40,9 @@ def test_the_smallest_ensemble_and_the_largest_frame_are_valid() -> None:
     Config(acceptors=1, replicas=1, registries=1, max_frame_bytes=LARGEST_FRAME_BYTES)
 
 
-def test_shared_limits_grow_with_those_of_one_process_and_do_not_shrink() -> None:
-    def shared(limit: int) -> tuple[int, int, int]:
-        config = Config(max_calls_per_process=limit, max_bytes_per_process=limit, max_unacknowledged_bytes=limit)
-        return config.max_calls_per_gateway, config.max_bytes_per_gateway, config.max_kept_bytes
-
-    assert shared(1) == (200_000, 1 << 30, 1 << 30)
-    assert shared(1 << 30) == (2 << 30, 4 << 30, 4 << 30)
+def test_the_shared_limit_grows_with_that_of_one_process_and_does_not_shrink() -> None:
+    assert Config(max_unacknowledged_bytes=1).max_kept_bytes == 1 << 30
+    assert Config(max_unacknowledged_bytes=1 << 30).max_kept_bytes == 4 << 30
 
 
 def test_a_page_of_the_log_fits_into_a_small_frame() -> None:
@@ -57,3 +53,8 @@ def test_a_page_of_the_log_fits_into_a_small_frame() -> None:
 def test_stored_settings_that_no_longer_exist_are_ignored() -> None:
     stored = msgspec.msgpack.encode({"replicas": 5, "max_kept_bytes": 1, "max_slots_in_flight": 1})
     assert msgspec.msgpack.decode(stored, type=Config) == Config(replicas=5)
+
+
+def test_settings_that_were_renamed_are_read_under_their_stored_names() -> None:
+    stored = msgspec.msgpack.encode({"withdrawal_grace_s": 7.0, "checkpoint_interval_slots": 9})
+    assert msgspec.msgpack.decode(stored, type=Config) == Config(cancel_timeout_s=7.0, digest_interval_slots=9)

@@ -36,9 +36,9 @@ from concoord_ray.errors import ConfigurationError
 _OURS = __name__.partition(".")[0]
 _FOLDER = Path("dist")
 #: Packages that the client side imports. It uses Python's own event loop.
-_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec")
+_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex")
 #: Files of a package that are never imported.
-_LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
+_LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
 _LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
 #: The earliest time that a zip file can have. It is fixed, so that the same contents make the same file.
 _TIME = (1980, 1, 1, 0, 0, 0)
@@ -157,7 +157,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
             yield file.relative_to(place.root).as_posix(), file.read_bytes()
         proxy = place.proxy.read_text("utf-8") if place.proxy.is_file() else proxy_source(cls, place.name)
         if f"class {place.class_name}(" not in proxy:
-            raise ConfigurationError(f"{place.proxy} is no proxy of {place.name}: write one with 'concoord object'.")
+            raise ConfigurationError(f"{place.proxy} is not a proxy of {place.name}: write one with 'concoord object'.")
         yield f"{place.proxy_module.replace('.', '/')}.py", proxy.encode()
 
 

@@ -47,15 +47,9 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from concoord_ray import ensemble, objects, shipped
 from concoord_ray.cli.operate import connect, find_cluster
 from concoord_ray.cli.user_classes import load_class
-from concoord_ray.client.ticket import (
-    DEFAULT_PORT,
-    TOKEN_VARIABLE,
-    Endpoint,
-    Listing,
-    Ticket,
-    fetch_ticket,
-    known_token,
-)
+from concoord_ray.client.addresses import DEFAULT_PORT
+from concoord_ray.client.endpoints import Listing
+from concoord_ray.client.ticket import TOKEN_VARIABLE, Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.members import gather_status, resize
@@ -225,8 +219,8 @@ def _load_replicated(name: str) -> Any:
         inspect.signature(cls).bind()
     except TypeError as error:
         raise ConfigurationError(
-            f"{name}() cannot be made: {error}. Give its arguments defaults; a proxy's __concoordinit__(...) makes the "
-            f"object again with others."
+            f"{name}() cannot be created: {error}. Give its arguments defaults; a proxy's __concoordinit__(...) "
+            f"recreates the object with other arguments."
         ) from error
     except ValueError:  # Without a signature, the constructor itself reports wrong arguments.
         pass
@@ -242,8 +236,8 @@ def _check_object(options: argparse.Namespace, found: Ticket) -> None:
     """Raise ConfigurationError if the ensemble at ``-b`` has another object than ``-o`` wants."""
     if options.objectname and found.object_name and options.objectname != found.object_name:
         raise ConfigurationError(
-            f"The ensemble at {options.boot} has {found.object_name}, not {options.objectname}. To found one for that, "
-            f"leave -b away."
+            f"The ensemble at {options.boot} has {found.object_name}, not {options.objectname}. To start a new "
+            f"ensemble for it, omit -b."
         )
 
 
@@ -253,7 +247,7 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
     if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
             f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'in memory'}, as its first "
-            f"terminal has decided. Leave -w away."
+            f"terminal has decided. Omit -w."
         )
 
 
@@ -286,7 +280,7 @@ def _create_object(cls: Any, name: str) -> None:
     except ConcoordError:
         raise
     except Exception as error:  # An error of the class's constructor.
-        raise ConfigurationError(f"{name}() cannot be made: {type(error).__name__}: {_first_line(error)}") from error
+        raise ConfigurationError(f"{name}() cannot be created: {type(error).__name__}: {_first_line(error)}") from error
 
 
 @contextlib.contextmanager

@@ -12,7 +12,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import importlib
 import os
 import re
 import socket
@@ -24,7 +23,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
-from concoord_ray.client.calls import BlockingCall, current_owner, is_task_running
+from concoord_ray.client.calls import current_owner, name_callers_by
 from concoord_ray.client.client import Client
 from concoord_ray.client.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -97,7 +96,6 @@ class ProxySession:
             self._ticket.boot,
             None,
             f"pid {os.getpid()} on {socket.gethostname()}",
-            is_task_running=is_task_running,
             is_current=self._is_current,
         )
         client.learn(directory)
@@ -145,7 +143,10 @@ def _until_s(timeout_s: float | None) -> float:
 def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        importlib.import_module("concoord_ray.cluster.attachment").name_callers()
+        from concoord_ray import ray_private  # noqa: PLC0415
+
+        if ray_private.is_worker():
+            name_callers_by(ray_private.TASKS)
     with _lock:
         for key, known in list(_connections.items()):
             if known.client.is_gone:
@@ -191,7 +192,7 @@ class _ProxiedObject(NamedTuple):
     ) -> Call:
         """Return a call of a method, in the name of this owner."""
         if IN_TASK in owner:
-            client.used_by_task(owner.partition(IN_TASK)[2])
+            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
 
 
@@ -329,17 +330,7 @@ def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
 def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flags = target.flags.get(method, MethodFlag.PLAIN)
     command = target.command(client, method, args, kwargs)
-    if not flags:
-        return client.call(command)
-    if not flags & MethodFlag.GIVES_BACK:
-        return client.call(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags)
-    call = BlockingCall(command, readonly=False, flags=flags)
-    try:
-        return client.give_back(call, None)
-    except BaseException:
-        if call.ending is None:  # Ctrl-C: it is executed all the same.
-            client.make_surely(call)
-        raise
+    return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags))
 
 
 def _find_object(client: Client, name: str) -> ObjectInfo:
@@ -352,8 +343,8 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
         raise NoSuchObject("The ensemble has no object with a name yet: start a 'concoord replica' with one.")
     if len(found) > 1:
         raise ConfigurationError(
-            f"The endpoint stands for no object, and the ensemble has {len(found)} that have names: give the address "
-            f"of a 'concoord replica', which has one."
+            f"The endpoint serves no particular object, and the ensemble has {len(found)} that have names: give the "
+            f"address of a 'concoord replica', which has one."
         )
     return found[0]
 

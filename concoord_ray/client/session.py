@@ -4,8 +4,7 @@ No I/O: ``caller`` (a process's own connection) and ``gateway`` step it and send
 retried here and nowhere else.
 
 Acknowledgements are attached to requests of the process's own ``RequestSender``, which retries them; those of a request
-that was given up go with another, so none is lost. Entries that go through a gateway carry none, since they may never
-arrive.
+that was given up go with another, so none is lost.
 
 When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
 at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
@@ -68,7 +67,7 @@ class Absence(NamedTuple):
 def _unreachable() -> Absence:
     return Absence(
         "this process is connected to none of its replicas",
-        "concoord.status() says which of them live; retry when they can be reached.",
+        "concoord.status() shows which of them are alive; retry when they can be reached.",
     )
 
 
@@ -179,17 +178,17 @@ class Leadership:
         if self._silent:
             silent = ", ".join(map(str, tuple(self._silent)))
             return Absence(
-                f"replica {silent}, which leads, says nothing though its connection is open: its process, or its "
-                f"machine, stands still",
-                "concoord.status() names its process and its node: let it go on, or end it; retry then.",
+                f"replica {silent}, which leads, is silent though its connection is open: its process or its machine "
+                f"hangs",
+                "concoord.status() names its process and its node: resume or kill it; retry then.",
             )
         if not following and self._unheard:
             unheard = ", ".join(map(str, tuple(self._unheard)))
             return Absence(
                 f"replica {unheard}, to which this process is connected, does not say who leads: it is starting, or "
-                f"its process, or its machine, stands still",
-                "concoord.status() names its process and its node. Retry a little later; if it stands still, let it go "
-                "on, or end it.",
+                f"its process or its machine hangs",
+                "concoord.status() names its process and its node. Retry a little later; if it hangs, resume or kill "
+                "it.",
             )
         if not following:
             return self._unreachable()
@@ -197,7 +196,7 @@ class Leadership:
             return Absence(
                 f"replica {', '.join(map(str, sorted(leaders)))} leads, as the others say, but this process is not "
                 f"connected to it",
-                "concoord.status() says where it is. See that it can be reached from here, and retry.",
+                "concoord.status() says where it is. Check that it can be reached from here, and retry.",
             )
         if any(has_quorum for _, has_quorum in following):
             return Absence(
@@ -207,7 +206,7 @@ class Leadership:
         return Absence(
             "a majority of its acceptors cannot be reached",
             "concoord.status() names the missing members; retry when they are back. If they are lost for good, "
-            "concoord.recover() begins again from what is left.",
+            "concoord.recover() starts again from what is left.",
         )
 
     def _choose(self, now_s: float) -> None:
@@ -304,7 +303,7 @@ class RequestSender:
         return self._leadership.absence()
 
     def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
-        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, by another process.
+        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
 
         A request that is pending already starts again, and still counts as sent.
         """
@@ -334,14 +333,6 @@ class RequestSender:
         """Return whether a leader may have executed this request."""
         pending = self._pending.get((session, seq))
         return pending is not None and pending.may_have_run
-
-    def take_back(self, session: int, seq: int) -> bool:
-        """Forget a request that no leader was sent or took, and so has no effect. Returns False if it may have one."""
-        pending = self._pending.get((session, seq))
-        if pending is None or pending.sent:
-            return False
-        self.forget(session, seq)
-        return True
 
     def forget(self, session: int, seq: int) -> None:
         """Drop a request whose reply nobody waits for any more."""
@@ -463,7 +454,9 @@ class RequestSender:
             self.forget(*key)
             error: ConcoordError = Overloaded(f"{text} It was not executed; retry later.")
             if pending.may_have_run:
-                error = OutcomeUnknown(f"{text} One before it may have executed it: look at the object before a retry.")
+                error = OutcomeUnknown(
+                    f"{text} An earlier leader may have executed it: check the object before a retry."
+                )
             self.endings.append(Failed(*key, error))
         heapq.heapify(self._waiting)
 
@@ -490,8 +483,8 @@ class RequestSender:
         waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
         if pending.may_have_run:
             return OutcomeUnknown(
-                f"{waited} The last leader may or may not have executed this call, or may yet. Look at "
-                f"concoord.status(), and at the object itself before a retry."
+                f"{waited} The last leader may or may not have executed this call, or may yet. Check "
+                f"concoord.status() and the object before a retry."
             )
         return QuorumLost(f"{waited} The call was not proposed. {advice}")
 
@@ -520,7 +513,7 @@ class ClientSession:
         self._keep_alive_at_s = now_s
         self._keep_alive_interval_s = config.session_ttl_s / 10
         #: The rest of the TTL is for the leader's judgement and its way through the log.
-        self._lease_s = config.session_ttl_s - config.heartbeat_interval_s
+        self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
         #: The lease was renewed at this moment or later.
         self._kept_at_s = now_s
 
@@ -530,7 +523,7 @@ class ClientSession:
         What a killed process held is free again within the TTL. So a living one that is silent, perhaps because it
         blocks its own interpreter, keeps its session for the lease less one keepalive interval.
         """
-        opening = OpenSession(int(self._lease_s * 1e9), self._description)
+        opening = OpenSession(int(self.lease_s * 1e9), self._description)
         self._kept_at_s = now_s
         self._requests.submit(Request(Entry(0, self._nonce, (), encode_message(opening))), now_s)
 
@@ -542,8 +535,8 @@ class ClientSession:
         """Return whether this is the reply to ``open``."""
         return ending.session == 0 and ending.seq == self._nonce
 
-    def entry(self, command: Command, *, readonly: bool = False, travels: bool = False) -> Entry:
-        """Number a command. Submit the entry to the session's request sender, unless it ``travels`` through a gateway.
+    def entry(self, command: Command, *, readonly: bool = False) -> Entry:
+        """Number a command. Submit the entry to the session's request sender.
 
         Its reply must be acknowledged. Reads have numbers of their own, downwards: they never enter the log, and would
         leave gaps in the ranges that it acknowledges.
@@ -553,7 +546,7 @@ class ClientSession:
         encoded = encode_message(command)  # First, since a failure must take neither a number nor acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
-        return Entry(self.id, next(self._seqs), () if travels else self._take_acknowledgements(), encoded)
+        return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded)
 
     def _take_acknowledgements(self) -> Acks:
         self._acknowledge_at_s = None  # First, or one that another thread adds meanwhile might have no time.
@@ -590,7 +583,7 @@ class ClientSession:
 
     def may_be_lost(self, now_s: float) -> bool:
         """Return whether the lease may have expired, counted from when it was last known to be renewed."""
-        return self.id is not None and now_s - self._kept_at_s > self._lease_s
+        return self.id is not None and now_s - self._kept_at_s > self.lease_s
 
     def tick(self, now_s: float) -> None:
         """Send keepalives, and acknowledge replies if no call has carried that in time."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -29,7 +30,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 from concoord_ray.cluster import records
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.ray_private import draining_nodes
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageError
@@ -39,7 +39,8 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.roles.directory import Boot, HostInfo, MemberReport
+from concoord_ray.ray_private import draining_nodes
+from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.node import exit_broken
 from concoord_ray.storage.durable import retire_data
 
@@ -300,7 +301,7 @@ class RoleActor:
             level = logging.INFO if is_known else logging.CRITICAL
             logger.log(level, "%s %d cannot start, and tries again: %s", boot.role, boot.index, error)
             if not isinstance(error, (StorageError, OSError)):
-                logger.log(level, "which is no fault of a disk", exc_info=error)
+                logger.log(level, "the cause is not a disk fault", exc_info=error)
             return False
         self._role = role
         self._has_started.set()
@@ -424,12 +425,22 @@ class ReplicaActor(RoleActor):
 
 
 class GatewayActor(RoleActor):
-    """The Ray actor for ``.remote()`` calls that a process cannot make directly."""
+    """The Ray actor around a gateway."""
 
-    async def call(self, gateway_call: bytes, *values: Any) -> Any:
-        """See ``GatewayRole.call``; ``gateway_call`` is an encoded ``GatewayCall``."""
+    async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]
+        await super().__init__(boot)
+        self._context = ray.get_runtime_context()
+        self._retiring = asyncio.get_running_loop().create_task(self._retire())
+
+    async def collect(self) -> Any:
+        """See ``GatewayRole.collect``. The key is this task's id: an argument would cost a quarter of a Ray call."""
         gateway = await self._gateway()
-        return await gateway.call(gateway.decode_call(gateway_call), values)
+        return await gateway.collect(str(self._context.get_task_id()))
+
+    async def _retire(self) -> None:
+        await (await self._gateway()).has_retired.wait()
+        await self.stop()
+        await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
 
     async def leave(self) -> None:
         """See ``GatewayRole.leave``."""
@@ -554,7 +565,7 @@ def create_reconciler(plan: Plan) -> Any:
     if (found := find_actor(plan.reconciler_name)) is not None:
         return found
     options = {**_options(plan.reconciler_name), "memory": None, "resources": on_head(), "max_task_retries": -1}
-    return _reconciler_actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
+    return _actor_class(ReconcilerActor).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
 
 
 def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup) -> None:
@@ -563,7 +574,7 @@ def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup) -> N
         **_options(plan.actor_name(role, index)),
         "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=0),
     }
-    actor = _replica_actor if role is Role.REPLICA else _role_actor
+    actor = _actor_class(ReplicaActor if role is Role.REPLICA else RoleActor)
     with _without_advice():
         actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)))
 
@@ -610,27 +621,28 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
         ray.get([ray.get_actor(name, namespace=NAMESPACE).seed.remote(held) for name in names], timeout=timeout_s)
     except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
         raise ConfigurationError(
-            f"Not every replica of {plan.name!r} has taken the state to begin with, within {timeout_s:.0f} s: {error}"
+            f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
         ) from error
 
 
 def gateway_on(plan: Plan, node_id: str) -> Any:
-    """Return the actor handle of a node's gateway, which is started if there is none."""
+    """Return the actor handle of a node's gateway, which is started if there is none.
+
+    It asks for no resources, so it fits on a full node. If the node is draining, it runs on another.
+    """
     options = {
         **_options(plan.actor_name(Role.GATEWAY, node_id)),
-        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=False),
+        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=True),
+        "memory": None,
+        "enable_task_events": False,
         "max_task_retries": -1,
-        # More than the gateway admits, of both kinds: it refuses calls with an error, where Ray would silently queue
-        # them.
-        "max_concurrency": 4 * plan.config.max_calls_per_gateway,
+        # Enough for all calls that can wait, so that these never keep out the call that they wait for.
+        "max_concurrency": min(
+            4 * max(plan.config.max_parked_calls, plan.config.max_calls_per_process, 200_000), 1 << 30
+        ),
     }
     boot = plan.boot(Role.GATEWAY, gateway_index(node_id))
-    return _gateway_actor.options(**options).remote(msgspec.msgpack.encode(boot))
-
-
-def gateway_index(node_id: str) -> int:
-    """Return the index of a node's gateway: a number made from the node id."""
-    return int(node_id[:12], 16)
+    return _actor_class(GatewayActor).options(**options).remote(msgspec.msgpack.encode(boot))
 
 
 def gateways_of(plan: Plan) -> list[Key]:
@@ -674,8 +686,8 @@ def _options(name: str) -> dict[str, Any]:
     }
 
 
-_remote: Any = ray.remote  # Its types do not know concurrency groups.
-_role_actor = _remote(concurrency_groups={_STATUS: 1})(RoleActor)
-_replica_actor = _remote(concurrency_groups={_STATUS: 1})(ReplicaActor)
-_gateway_actor = _remote(concurrency_groups={_STATUS: 1})(GatewayActor)
-_reconciler_actor = _remote(ReconcilerActor)
+@functools.cache
+def _actor_class(cls: type) -> Any:
+    """Return Ray's class for an actor. Not created at import: that takes milliseconds, and clients need none."""
+    remote: Any = ray.remote  # Its types do not know concurrency groups.
+    return remote(concurrency_groups={_STATUS: 1})(cls) if issubclass(cls, RoleActor) else remote(cls)

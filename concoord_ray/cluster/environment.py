@@ -68,9 +68,8 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
 
 def gateway_on(plan: Plan, node_id: str) -> Any:
     """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError."""
-    if is_inheritable(plan):
-        return actors.gateway_on(plan, node_id)
-    return actors.find_actor(plan.actor_name(Role.GATEWAY, node_id)) or _ask(plan, "start_gateway", node_id)
+    found = actors.find_actor(plan.actor_name(Role.GATEWAY, node_id))
+    return found or (actors.gateway_on(plan, node_id) if is_inheritable(plan) else _ask(plan, "start_gateway", node_id))
 
 
 def _ask(plan: Plan, method: str, argument: Any) -> Any:

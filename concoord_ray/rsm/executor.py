@@ -59,6 +59,7 @@ from concoord_ray.rsm.command import (
     Reply,
     Resize,
     Resume,
+    SetLease,
     Upgrade,
     Verdict,
     decode_batch,
@@ -173,7 +174,7 @@ class Executor(Calls):
             sys.setrecursionlimit(recursion_limit)
         self.stop_sign = batch.stop_sign or self.stop_sign
         self.next_slot = slot + 1
-        if self.next_slot - self._checkpoint_slot >= self._config.checkpoint_interval_slots:
+        if self.next_slot - self._checkpoint_slot >= self._config.digest_interval_slots:
             self._digest_state()
 
     def _apply_with_verdicts(self, batch: Batch, verdicts: list[Verdict]) -> None:
@@ -267,7 +268,8 @@ class Executor(Calls):
                 self._reply(entry, None, value(None))
             self._run_ready(None)
         else:
-            self._reply(entry, None, refuse(self._ended.error(entry.session, entry.seq)))
+            error = self._ended.error(entry.session, entry.seq)
+            self._reply(entry, None, refuse(error, was_idle=self._was_idle.get(entry.session, False)))
 
     def _run_ready(self, object_id: int | None) -> None:
         """Run the guarded calls that a command has made ready, until no guard of a waiting call holds."""
@@ -327,6 +329,10 @@ class Executor(Calls):
             self._end(session)
             self._collect(self._keepers.end(session.id))
             return value(None)
+        if isinstance(command, SetLease):
+            session.ttl_ns = command.ttl_ns
+            self._applied.opened.append((session.id, session.ttl_ns))
+            return value(None)
         if isinstance(command, EndTask):
             self._end_task(session, command.task)
             return value(None)
@@ -376,7 +382,7 @@ class Executor(Calls):
         if existing is not None:
             other = self._objects.other_origin(existing.name or "", command.origin)
             if command.get_if_exists and other:
-                text = f"What is called {command.name!r} is a {other}, not a {command.origin}. Use another name."
+                text = f"The object called {command.name!r} is a {other}, not a {command.origin}. Use another name."
                 return refuse(ObjectExists(text))
             if command.get_if_exists:
                 return value(existing)

@@ -49,7 +49,7 @@ from concoord_ray.rsm.identity import ClassTable
 from concoord_ray.rsm.inspection import MOST_BYTES, ObjectReport, shown, use
 from concoord_ray.rsm.library import Code, Library, StoredCode
 from concoord_ray.rsm.marker import MARKER, mark
-from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, with_command
+from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, no_method, with_command
 from concoord_ray.rsm.pickling import by_address, check, size_of
 from concoord_ray.rsm.sessions import Answer, Session, new_answer
 from concoord_ray.rsm.upgrade import align, upgrade
@@ -568,12 +568,6 @@ def no_such_id(object_id: int) -> Answer:
     return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
 
 
-def no_method(info: ObjectInfo, method: str) -> AttributeError:
-    """Return the error for a method that an object does not have."""
-    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
-    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}")
-
-
 def _sendable(instance: Any, operator: str, result: Any) -> Any:
     """Return an operator's result in a form that can be sent: an iterator's items, None for the object itself."""
     if result is instance:
@@ -632,6 +626,6 @@ def no_such(name: str) -> Answer:
     return refuse(NoSuchObject(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
 
 
-def refuse(error: ConcoordError) -> Answer:
+def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
     """Return a refusal by the ensemble itself as an answer."""
-    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error))))
+    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))
