@@ -28,7 +28,7 @@ _BIN = Path(sys.executable).parent
 _MARK = "TEST_RAY_NODE"
 _OPTIONS = (
     "--block", "--num-cpus=0", "--object-store-memory=80000000", "--disable-usage-stats", "--min-worker-port=0",
-    "--max-worker-port=0", "--dashboard-agent-listen-port=0",
+    "--max-worker-port=0", "--dashboard-agent-listen-port=0", "--include-log-monitor=false",
 )  # fmt: skip
 #: Ray takes a killed node for dead after some 3 s instead of 15; a slow one still has its time.
 _HEALTH_CHECKS = {"RAY_health_check_period_ms": "500", "RAY_health_check_initial_delay_ms": "500"}

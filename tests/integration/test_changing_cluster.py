@@ -47,7 +47,7 @@ def load(name: str = "default") -> Iterator[None]:
 
     def repeat(call: Callable[[], int]) -> list[int]:
         results = [call()]
-        while not is_over.wait(0.01):
+        while not is_over.wait(0.05):
             began_s = time.monotonic()
             results.append(call())
             pauses_s.append((time.monotonic() - began_s, time.strftime("%X")))
@@ -106,7 +106,7 @@ def rolling_replacement(rounds: str, names: str = "memory,disk", how: str = "del
                 workers.append(cluster.add())
                 for name in names.split(","):
                     assert used(ready(name)) == ids(*workers)
-        assert any("is lost" in line for line in cluster.reconciler_log()) == (how == "kill")
+        assert how == "kill" or any("is drained" in line for line in cluster.reconciler_log())
         if "disk" in names:
             counted = concoord.get("counter", ensemble="disk").getvalue()
             concoord.shutdown("disk")

@@ -84,7 +84,7 @@ def test_members_have_the_runtime_env_of_init(
 
 def test_a_runtime_env_that_cannot_be_set_up_is_an_error(own_ensemble: MakeEnsemble) -> None:
     with pytest.raises(concoord.ConfigurationError, match=r"(?s)could not be set up.*nowhere"):
-        own_ensemble("bad-env", runtime_env={"working_dir": "/nowhere"})
+        own_ensemble("bad-env", runtime_env={"working_dir": "file:///nowhere.zip"})
 
 
 def test_a_member_whose_constructor_has_failed_is_started_again(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
