@@ -7,7 +7,7 @@ import itertools
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -35,8 +35,8 @@ from concoord_ray.roles.directory import MemberReport
 class World:
     """A cluster and an ensemble. Members that restart have their data."""
 
-    def __init__(self, *nodes: Node | str, **settings: Any) -> None:
-        self.config = Config(**settings)
+    def __init__(self, *nodes: Node | str, **config: Any) -> None:
+        self.config = Config(**config)
         self.nodes: dict[str, Node] = {}
         self.add(*nodes)
         self.layout = placed(Layout.first(self.config), self.nodes, self.config)
@@ -136,6 +136,7 @@ KINDS = st.builds(
 COUNTS = st.integers(1, 5)
 
 
+@settings(derandomize=True)
 @given(st.lists(KINDS, min_size=1, max_size=7), COUNTS, COUNTS, st.sampled_from(["", "zone"]), st.integers(0, 9))
 def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
     kinds: list[Node], acceptors: int, replicas: int, domain: str, steps: int
@@ -158,6 +159,7 @@ def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
         assert reached == world.survives()
 
 
+@settings(derandomize=True)
 @given(
     st.lists(
         st.tuples(st.sampled_from(["join", "drain", "lose", "resize"]), COUNTS, COUNTS, st.integers(0, 6)), max_size=10
@@ -252,3 +254,13 @@ def test_a_node_is_avoided_for_longer_after_each_failure() -> None:
     assert (failures.avoided(120), failures.avoided(122)) == ({"n"}, set())
     assert [failures.update({(201, "n")}, now_s) for now_s in (130, 200)] == [set(), {201}]
     assert (failures.avoided(319), failures.avoided(321)) == ({"n"}, set())
+
+
+def test_the_only_replica_is_restarted_beside_its_successor_if_it_is_lost_during_its_move() -> None:
+    world = World("a", "b", acceptors=1, replicas=1)
+    world.drain("a")
+    world.step()
+    world.running.add((Role.REPLICA, 100))
+    del world.nodes["a"]
+    world.step()
+    assert world.layout.nodes == {0: "b", 100: "b"}

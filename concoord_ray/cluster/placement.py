@@ -299,6 +299,10 @@ def _restart_lost(seen: Observed) -> Change | None:
     old = seen.layout
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
     new = placed(old.at(lost), seen.nodes, seen.config)
+    for index in new.newest if seen.leader is None else ():
+        # Only replicas of the view can lead. One that was lost during its move gets the state from its successor.
+        needed = [each for each in new.predecessors(index) if each in seen.view.replicas and not new.nodes[each]]
+        new = new.at(dict.fromkeys(needed, "" if seen.must_leave(index) else new.nodes[index]))
     texts = [
         (f"restarting members {index} on node {node:.8}" if node else f"members {index} have no node")
         + (f": node {old.nodes[index]:.8} is lost" if old.nodes[index] else "")

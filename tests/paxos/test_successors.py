@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Role
@@ -84,3 +85,17 @@ def test_moves_and_hand_overs_amid_cuts_count_each_call_once(seed: int) -> None:
     cluster.run(8.0)
     assert indices(cluster) == (newest, newest)
     assert sorted(map(client.result, calls)) == list(range(1, 41))
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_all_members_move_at_once(size: int) -> None:
+    cluster, successors = Cluster(Config(acceptors=size, replicas=size)), list(range(100, 100 + size))
+    client = cluster.client()
+    counter = client.create(Counter)
+    for index in successors:
+        start(cluster, index)
+    for count in range(1, 10):
+        seq = client.submit(calling(counter, "increment"))
+        cluster.run(0.2)
+        assert client.result(seq) == count
+    assert indices(cluster) == (successors, successors)
