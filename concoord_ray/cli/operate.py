@@ -29,6 +29,7 @@ from rich.text import Text
 
 from concoord_ray import ensemble
 from concoord_ray.cluster import members, ray_private, records
+from concoord_ray.cluster.actors import find_nodes
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import count_nodes
@@ -107,7 +108,7 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
     )
     parser.add_argument(
-        "--wait-for-nodes", type=int, default=1, metavar="N", help="wait until the cluster has N nodes; default: 1"
+        "--wait-for-nodes", type=int, default=0, metavar="N", help="first wait for N nodes that fit the label selector"
     )
     parser.add_argument(
         "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
@@ -121,12 +122,12 @@ def _init(options: argparse.Namespace) -> int:
     for name in ("label_selector", "runtime_env"):
         if given[name] is not None:
             given[name] = parse(name, given[name], f"--{name.replace('_', '-')}")
-    config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
+    config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
     if not options.timeout > 0:
         raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")
     until_s = time.monotonic() + options.timeout
     connect(options.address)
-    _wait_for_nodes(options.wait_for_nodes, until_s)
+    _wait_for_nodes(options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
     started = ensemble.init(options.name, timeout_s=left_s, **given)
     config = started.config
@@ -140,12 +141,13 @@ def _init(options: argparse.Namespace) -> int:
     return 0
 
 
-def _wait_for_nodes(wanted: int, until_s: float) -> None:
+def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
     told = -1
     while True:
-        here = sum(bool(node["Alive"]) for node in ray.nodes())  # type: ignore[no-untyped-call]
+        nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
+        here = len(nodes)
         if here >= wanted > 1:  # After its own restart Ray lists nodes that may be gone.
-            here = count_nodes()
+            here = count_nodes(nodes)
         if here >= wanted:
             return
         if time.monotonic() > until_s:

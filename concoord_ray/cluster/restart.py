@@ -425,9 +425,9 @@ def next_generation(known: Iterable[int], wall_s: float) -> int:
     return max(int(wall_s), *(each + 1 for each in known))
 
 
-def count_nodes() -> int:
-    """Return how many nodes answer."""
-    asked = {_on(node, _here).remote(): node for node in alive_nodes()}
+def count_nodes(nodes: list[str]) -> int:
+    """Return how many of these nodes answer."""
+    asked = {_on(node, _here).remote(): node for node in nodes}
     return len(asked) - len(_answers(asked)[1])
 
 
