@@ -1,0 +1,99 @@
+# Alert rules for Prometheus, modelled on etcd's. docs/monitoring.md explains the metrics.
+groups:
+  - name: concoord
+    rules:
+      - alert: ConcoordDown
+        expr: group by (ensemble) (last_over_time(ray_concoord_has_leader[1h])) unless group by (ensemble) (ray_concoord_has_leader)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No replica of ensemble {{ $labels.ensemble }} reports metrics any more."
+          description: "It was shut down, its Ray cluster is gone, or Prometheus cannot reach it. This alert ends after an hour."
+
+      - alert: ConcoordNoLeader
+        expr: max by (ensemble) (ray_concoord_has_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Ensemble {{ $labels.ensemble }} has no leader, and answers no call."
+          description: "Run `concoord status`, which names the missing members."
+
+      - alert: ConcoordMembersDown
+        expr: max by (ensemble) (ray_concoord_members_down) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} members of ensemble {{ $labels.ensemble }} are down."
+          description: "Run `concoord status`, which says whether they lack a node or a disk."
+
+      - alert: ConcoordNoFaultTolerance
+        expr: min by (ensemble) (ray_concoord_node_failures_tolerated) < 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ensemble {{ $labels.ensemble }} would not survive the loss of a node."
+          description: "Stop any rollout, and add nodes that may have members."
+
+      - alert: ConcoordFrequentElections
+        expr: sum by (ensemble) (increase(ray_concoord_elections_total[15m])) >= 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of ensemble {{ $labels.ensemble }} keeps changing."
+          description: "Look for overloaded nodes, and for a network that connects only some of them."
+
+      - alert: ConcoordSlowCommits
+        expr: histogram_quantile(0.99, sum by (ensemble, le) (rate(ray_concoord_commit_duration_seconds_bucket[5m]))) > 0.256
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Commits of ensemble {{ $labels.ensemble }} are slow."
+          description: "Look at the acceptors' disks, the network, and methods that take long."
+
+      - alert: ConcoordSlowDisk
+        expr: histogram_quantile(0.99, sum by (ensemble, member, le) (rate(ray_concoord_sync_duration_seconds_bucket[5m]))) > 0.512
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.member }} of ensemble {{ $labels.ensemble }} is slow."
+          description: "Give the storage directory a faster disk, or one of its own."
+
+      - alert: ConcoordReplicaLagging
+        expr: max by (ensemble, replica) (ray_concoord_replica_lag_slots) > 10000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replica {{ $labels.replica }} of ensemble {{ $labels.ensemble }} is {{ $value }} slots behind."
+          description: "Its node is too slow or too busy. `concoord drain` moves it to another."
+
+      - alert: ConcoordLogNearlyFull
+        expr: max by (ensemble) (ray_concoord_log_size_bytes / ray_concoord_log_limit_bytes) > 0.8
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The log of ensemble {{ $labels.ensemble }} is nearly full. Commands wait when it is."
+          description: "Run `concoord status`, and look for a replica that is behind or cannot take a snapshot."
+
+      - alert: ConcoordOverloaded
+        expr: sum by (ensemble) (rate(ray_concoord_refusals_total{reason=~"Busy|Overloaded"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ensemble {{ $labels.ensemble }} turns calls away."
+          description: "Send fewer calls at once, or raise the limit that the callers' errors name."
+
+      - alert: ConcoordSessionsExpiring
+        expr: sum by (ensemble) (increase(ray_concoord_session_expiries_total{cause="silent"}[15m])) >= 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of ensemble {{ $labels.ensemble }} keep losing their sessions, and so their locks."
+          description: "`concoord web` names the latest. They hang or are cut off for longer than session_ttl_s."
+
+      - alert: ConcoordObjectQuarantined
+        expr: max by (ensemble) (ray_concoord_quarantined_objects) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} objects of ensemble {{ $labels.ensemble }} are in quarantine, and answer no call."
+          description: "Run `concoord status`, which names each object, its method and the cause."
