@@ -1,0 +1,133 @@
+# A Ray cluster for KubeRay 1.6 or later, with one ensemble on three pods. README.md says how to use it.
+apiVersion: ray.io/v1
+kind: RayCluster
+metadata:
+  name: concoord
+spec:
+  rayVersion: "2.61.0"
+  authOptions: {mode: token, secretName: concoord-token}
+  enableInTreeAutoscaling: true
+  headGroupSpec:
+    rayStartParams: {num-cpus: "0"}
+    template:
+      metadata:
+        annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}
+      spec:
+        containers:
+          - name: ray
+            image: &image registry.example.com/concoord:1
+            # The ensemble's settings, the same in every pod. A job that comes too early gets an error, not an empty ensemble.
+            env: &settings
+              - {name: CONCOORD_STORAGE, value: /srv/concoord}
+              - {name: CONCOORD_PLACEMENT, value: STRICT_SPREAD}
+              - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
+              - {name: CONCOORD_REGISTRIES, value: "3"}
+              - {name: CONCOORD_IMPLICIT_START, value: "0"}
+            resources:
+              limits: {cpu: "2", memory: 8Gi}
+            lifecycle:
+              # Starts the ensemble once all three volumes are there. It runs in the background, since workers join
+              # only after this hook, and writes to the container's log.
+              postStart:
+                exec:
+                  command:
+                    - bash
+                    - -c
+                    - until concoord init --wait-for-nodes 3 --timeout 600; do sleep 5; done >> /proc/1/fd/1 2>&1 &
+  workerGroupSpecs:
+    # KubeRay has no templates for claims. So each volume has a group of one pod.
+    - groupName: member-0
+      replicas: 1
+      minReplicas: 1
+      maxReplicas: 1
+      labels: {concoord: member}
+      rayStartParams: {num-cpus: "0"}
+      template:
+        metadata:
+          labels: {app: concoord-member}
+        spec:
+          terminationGracePeriodSeconds: 300
+          securityContext: {fsGroup: 100}
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: concoord-0}}
+          affinity: &apart
+            podAntiAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels: {app: concoord-member}
+          containers: &member
+            - name: ray
+              image: *image
+              env: *settings
+              resources:
+                limits: {cpu: "2", memory: 4Gi}
+              volumeMounts:
+                - {name: data, mountPath: /srv/concoord}
+              # A new pod is ready, and the disruption budget lets the next one go, only when its members have caught up.
+              startupProbe:
+                exec:
+                  command: [concoord, status, --wait-ready, --tolerate, "1", --timeout, "60"]
+                timeoutSeconds: 90
+                periodSeconds: 5
+                failureThreshold: 10000
+              lifecycle:
+                # Hands the leadership over, and waits until the other two pods can do without this one.
+                preStop:
+                  exec:
+                    command: [concoord, drain, --timeout, "240"]
+    - groupName: member-1
+      replicas: 1
+      minReplicas: 1
+      maxReplicas: 1
+      labels: {concoord: member}
+      rayStartParams: {num-cpus: "0"}
+      template:
+        metadata:
+          labels: {app: concoord-member}
+        spec:
+          terminationGracePeriodSeconds: 300
+          securityContext: {fsGroup: 100}
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: concoord-1}}
+          affinity: *apart
+          containers: *member
+    - groupName: member-2
+      replicas: 1
+      minReplicas: 1
+      maxReplicas: 1
+      labels: {concoord: member}
+      rayStartParams: {num-cpus: "0"}
+      template:
+        metadata:
+          labels: {app: concoord-member}
+        spec:
+          terminationGracePeriodSeconds: 300
+          securityContext: {fsGroup: 100}
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: concoord-2}}
+          affinity: *apart
+          containers: *member
+    # Your tasks and actors. These pods have no members, and come and go freely.
+    - groupName: work
+      minReplicas: 0
+      maxReplicas: 10
+      rayStartParams: {}
+      template:
+        spec:
+          containers:
+            - name: ray
+              image: *image
+              env: *settings
+              resources:
+                limits: {cpu: "4", memory: 8Gi}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: concoord-members
+spec:
+  # Not maxUnavailable, which works only for owners of pods that have a scale subresource.
+  minAvailable: 2
+  selector:
+    matchLabels: {app: concoord-member}

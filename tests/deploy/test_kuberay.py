@@ -1,0 +1,169 @@
+"""The files of ``deploy/kuberay`` fit KubeRay's schema, and their commands work.
+
+There is no operator and no kubelet here: ``Pod`` does their part. $KUBERAY_SCHEMA is the path of KubeRay's
+``ray.io_rayclusters.yaml``.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import yaml
+
+from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_isolated
+from tests.integration.waiting import until
+
+FILES = ROOT / "deploy" / "kuberay"
+CLUSTER, BUDGET = yaml.safe_load_all((FILES / "cluster.yaml").read_text())
+HEAD = CLUSTER["spec"]["headGroupSpec"]
+*MEMBERS, WORK = CLUSTER["spec"]["workerGroupSpecs"]
+MANUAL = (FILES / "README.md").read_text()
+AWAIT_START, VISIT, AWAIT_UPDATE = re.findall(
+    r"kubectl exec \S+ -c ray -- (.*?)(?: \|\| break)?$", MANUAL, re.MULTILINE
+)
+
+#: Counts under a lock for as long as its file exists.
+LOAD = f"""
+import pathlib, time, concoord_ray as concoord
+counter, lock, running = concoord.Counter.remote(), concoord.Lock.remote(), pathlib.Path("{OWN}/running")
+running.touch()
+count = last_token = 0
+while running.exists():
+    with lock as token:
+        assert token > last_token
+        count, last_token = count + 1, token
+        assert counter.increment() == count
+    time.sleep(0.02)
+assert count > 0
+"""
+
+
+def strict(schema: Any) -> Any:
+    """Return a schema that refuses unknown fields, as ``kubectl apply`` does."""
+    if not isinstance(schema, dict):
+        return schema
+    closed = {"additionalProperties": False} if "properties" in schema else {}
+    return closed | {key: strict(value) for key, value in schema.items()}
+
+
+@pytest.mark.slow
+def test_the_cluster_fits_the_schema_of_kuberay() -> None:
+    path = Path(os.environ.get("KUBERAY_SCHEMA", ""))
+    if not path.is_file():
+        pytest.skip("set KUBERAY_SCHEMA to the path of KubeRay's ray.io_rayclusters.yaml")
+    versions = {f"ray.io/{each['name']}": each for each in yaml.safe_load(path.read_text())["spec"]["versions"]}
+    validator = jsonschema.Draft4Validator(strict(versions[CLUSTER["apiVersion"]]["schema"]["openAPIV3Schema"]))
+    validator.validate(CLUSTER)
+    misspelled = copy.deepcopy(CLUSTER)
+    misspelled["spec"]["workerGroupSpecs"][0]["template"]["spec"]["containers"][0]["lifecycle"]["prestop"] = {}
+    assert not validator.is_valid(misspelled)
+
+
+def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
+    claims = [claim["metadata"]["name"] for claim in yaml.safe_load_all((FILES / "volumes.yaml").read_text())]
+    assert [claim_of(group) for group in MEMBERS] == claims
+    assert BUDGET["spec"]["minAvailable"] == len(set(claims)) // 2 + 1
+    for group in MEMBERS:
+        pod = group["template"]
+        (apart,) = pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+        assert apart["labelSelector"] == BUDGET["spec"]["selector"] == {"matchLabels": pod["metadata"]["labels"]}
+        assert group["minReplicas"] == group["maxReplicas"] == 1
+
+
+def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
+    version, dockerfile = CLUSTER["spec"]["rayVersion"], (FILES / "Dockerfile").read_text()
+    assert f"FROM rayproject/ray:{version}-" in dockerfile
+    assert f"ray=={version}" in (ROOT / "constraints.txt").read_text()
+    copied = " ".join(re.findall(r"^COPY \S+ (.+) \S+$", dockerfile, re.MULTILINE)).split()
+    assert "concoord_ray" in copied
+    assert all((ROOT / name).exists() for name in copied)
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
+    run_isolated(start_update_and_restart, tmp_path)
+
+
+def claim_of(group: dict[str, Any]) -> str:
+    (volume,) = group["template"]["spec"]["volumes"]
+    return str(volume["persistentVolumeClaim"]["claimName"])
+
+
+class Pod(Host):
+    """A pod of a group, which runs ``ray start --block`` as KubeRay would have it."""
+
+    _numbers = itertools.count(2)
+
+    def __init__(self, group: dict[str, Any], head: Pod | None = None) -> None:
+        (self._container,) = group["template"]["spec"]["containers"]
+        address = f"{head.address if head else '127.0.0.1'}:6379"
+        variables = {each["name"]: each["value"] for each in self._container["env"]} | {"RAY_ADDRESS": address}
+        parent = Path(variables["CONCOORD_STORAGE"]).parent
+        setup = f"mount -t tmpfs none {parent}"
+        for mount in self._container.get("volumeMounts", ()):
+            paths = f"{OWN / claim_of(group)} {mount['mountPath']}"
+            setup += f"; mkdir -p {paths}; mount --bind {paths}"
+        super().__init__(next(self._numbers), variables, f"{setup}; mount -o remount,ro {parent}")
+        options = [f"--{name}={value}" for name, value in group["rayStartParams"].items()]
+        options += [f"--labels={name}={value}" for name, value in group.get("labels", {}).items()]
+        options.append(f"--address={address}" if head else "--head --include-dashboard=false")
+        self._hook("postStart")  # It may run before the container's command.
+        self._ray = self.start_ray(" ".join(options))
+
+    def await_ready(self) -> None:
+        command = shlex.join(self._container["startupProbe"]["exec"]["command"])
+        until(lambda: self.attempt(command)[0] == 0, 2 * PATIENCE_S, 1.0)
+
+    def delete(self) -> None:
+        self._hook("preStop")
+        self.run(f"kill $(cat {OWN}/pid)")
+        self._ray.wait(PATIENCE_S)
+        self.off()
+
+    def _hook(self, name: str) -> None:
+        if hook := self._container.get("lifecycle", {}).get(name):
+            self.run(shlex.join(hook["exec"]["command"]))
+
+
+def start_update_and_restart() -> None:
+    # Shorten Ray's own wait of 30 s after SIGTERM.
+    os.environ.update({"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "1"})
+    head = Pod(HEAD)
+    members = [Pod(group, head) for group in MEMBERS]
+    members[0].await_ready()
+    head.run(AWAIT_START)
+    assert "visits: 1" in head.run(VISIT)
+
+    load = head.start(shlex.join(["python", "-c", LOAD]))
+    until(lambda: head.attempt(f"test -e {OWN}/running")[0] == 0, PATIENCE_S, 0.2)
+    for index, group in enumerate(MEMBERS):
+        members[index].delete()
+        if index == 1:
+            assert head.attempt(f"{AWAIT_UPDATE} --timeout 0")[0] == 1, "the update must wait for the new pod"
+            shutil.rmtree(OWN / claim_of(group))
+        members[index] = Pod(group, head)
+        head.run(AWAIT_UPDATE)
+    head.run(f"rm {OWN}/running")
+    assert load.wait(PATIENCE_S) == 0, head.log.read_text()
+    assert "visits: 2" in head.run(VISIT)
+
+    for pod in (head, *members):
+        pod.off()
+    head = Pod(HEAD)
+    workers = [Pod(WORK, head), Pod(WORK, head)]  # Three nodes, and none of them has the data.
+    until(lambda: "0 of 3 nodes have joined" in head.log.read_text(), PATIENCE_S)
+    assert "CONCOORD_IMPLICIT_START=0 forbids" in workers[0].attempt(VISIT)[1]
+    members = [Pod(group, head) for group in MEMBERS]
+    members[0].await_ready()
+    assert "visits: 3" in workers[0].run(VISIT)
