@@ -306,9 +306,13 @@ def test_conditions_still_share_a_lock_whose_handle_is_gone() -> None:
     first, second = concoord.Condition.remote(lock=lock), concoord.Condition.remote(lock=lock)
     after = weak_handle(lock)
     del lock
-    until(lambda: not _has(after))
+    witness = weak_handle(concoord.Lock.remote())
+    until(lambda: not _has(witness))
     with first:
         assert second.acquire(blocking=False) is False
+        assert after.locked() is True
+    del first, second
+    until(lambda: not _has(after))
 
 
 def _has(lock: Handle[Any]) -> bool:
