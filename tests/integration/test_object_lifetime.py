@@ -150,6 +150,7 @@ def test_an_actor_keeps_an_unnamed_object_that_a_result_brought() -> None:
     queue.put(tally)
     ray.get(keeper.take.remote(queue.get.remote()), timeout=60)
     assert ray.get(keeper.use.remote(), timeout=60) == 1  # Until then it is kept only here.
+    concoord.delete(queue)  # Else its group would keep the tally until a search.
     del tally
     assert is_kept(after)
     assert ray.get(keeper.use.remote(), timeout=60) == 2
@@ -306,9 +307,13 @@ def test_conditions_still_share_a_lock_whose_handle_is_gone() -> None:
     first, second = concoord.Condition.remote(lock=lock), concoord.Condition.remote(lock=lock)
     after = weak_handle(lock)
     del lock
-    until(lambda: not _has(after))
+    witness = weak_handle(concoord.Lock.remote())
+    until(lambda: not _has(witness))
     with first:
         assert second.acquire(blocking=False) is False
+        assert after.locked() is True
+    del first, second
+    until(lambda: not _has(after))
 
 
 def _has(lock: Handle[Any]) -> bool:
