@@ -159,12 +159,14 @@ class FastPath:
         caller = self._caller
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
             return
-        try:
-            connection = self._free.pop()
-        except IndexError:
+        if not self._free:
             self._calls_without += 1
             if self._calls_without >= _OPEN_AFTER_CALLS and self._may_open():
                 self._on_loop(self._open)
+            return
+        try:
+            connection = self._free.pop()
+        except IndexError:  # Another thread was faster.
             return
         is_usable = False
         try:
