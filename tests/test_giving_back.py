@@ -330,7 +330,7 @@ def test_get_many_returns_items_to_the_queue_if_they_are_too_large(monkeypatch: 
         jobs = ensemble.make(Queue)
         for item in items:
             jobs.put(item)
-        with pytest.raises(FrameTooLarge, match="its result has"):
+        with pytest.raises(FrameTooLarge, match="its result is lost"):
             jobs.get_many(3)
         until(lambda: jobs.qsize() == 3)
         assert [jobs.get_many(2), jobs.get_many(2)] == [items[:2], items[2:]]
