@@ -355,7 +355,9 @@ class RoleActor:
         if run is None or run.layout is None:
             return
         replaced = {old for new in run.layout.newest for old in range(position_of(new), new, SUCCESSOR_STEP)}
-        indices = {boot.index, *replaced} - {index for role, index in run.layout.members(boot.config) if role is boot.role}
+        indices = {boot.index, *replaced} - {
+            index for role, index in run.layout.members(boot.config) if role is boot.role
+        }
         try:
             await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
         except StorageError as error:  # Nobody needs these data.

@@ -126,17 +126,18 @@ def growing_cluster() -> None:
         plan = records.find_plan("default")
         assert plan is not None
         ready(tolerates=0)
+        spot = cluster.add("--num-gpus=1", "--labels=ray.io/market-type=spot")
+        until(lambda: max(records.find_layout(plan).nodes) >= 100)
+        ray.kill(actors.find_actor(plan.reconciler_name), no_restart=False)
+        assert used(ready(tolerates=0)) == ids(cluster.head, spot)
         assert cluster.command("status", "--wait-ready", "--tolerate=1", "--timeout=1").returncode == 1
+        workers = [cluster.add()]
+        shown = cluster.command("status", "--wait-ready")
+        assert (shown.returncode, "Node failures tolerated: 1." in shown.stdout) == (0, True), shown
+        workers.append(cluster.add())
+        assert used(ready()) == ids(cluster.head, *workers)
+        workers.append(cluster.add())
         with load():
-            spot = cluster.add("--num-gpus=1", "--labels=ray.io/market-type=spot")
-            until(lambda: max(records.find_layout(plan).nodes) >= 100)
-            ray.kill(actors.find_actor(plan.reconciler_name), no_restart=False)
-            workers = [cluster.add()]
-            shown = cluster.command("status", "--wait-ready")
-            assert (shown.returncode, "Node failures tolerated: 1." in shown.stdout) == (0, True), shown
-            workers.append(cluster.add())
-            assert used(ready()) == ids(cluster.head, *workers)
-            workers.append(cluster.add())
             ensemble.resize(acceptors=5)
             assert used(ready(tolerates=2)) == ids(cluster.head, spot, *workers)
             ensemble.resize(acceptors=3)

@@ -9,7 +9,6 @@ import pytest
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Role
 from concoord_ray.storage.durable import retire_data
-from concoord_ray.storage.files import DirectoryLock
 from concoord_ray.storage.files import DirectoryLock, open_furthest, places_of, taken
 
 
@@ -87,5 +86,9 @@ def test_data_of_former_members_are_set_aside_and_do_not_pile_up(tmp_path: Path)
     in_use = DirectoryLock(tmp_path / "acceptor-0")
     retire_data(tmp_path, Role.ACCEPTOR, range(900))
     in_use.release()
-    assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {"acceptor-0", "acceptor-900", "replica-100"}
+    assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {
+        "acceptor-0",
+        "acceptor-900",
+        "replica-100",
+    }
     assert 0 < len(list(tmp_path.glob("*.retired-1"))) < 5
