@@ -80,15 +80,15 @@ def test_directories_of_other_members_and_set_aside_ones_are_ignored(own: Path) 
 
 
 def test_data_of_former_members_are_set_aside_and_do_not_pile_up(tmp_path: Path) -> None:
-    for index in range(0, 1000, 100):
+    for index in range(0, 3000, 100):
         (tmp_path / f"acceptor-{index}").mkdir()
     (tmp_path / "replica-100").mkdir()
     in_use = DirectoryLock(tmp_path / "acceptor-0")
-    retire_data(tmp_path, Role.ACCEPTOR, range(900))
+    retire_data(tmp_path, Role.ACCEPTOR, range(2900))
     in_use.release()
     assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {
         "acceptor-0",
-        "acceptor-900",
+        "acceptor-2900",
         "replica-100",
     }
-    assert 0 < len(list(tmp_path.glob("*.retired-1"))) < 5
+    assert 0 < len(list(tmp_path.glob("*.retired-1"))) < 20
