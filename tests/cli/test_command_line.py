@@ -47,7 +47,7 @@ def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 def test_the_defaults_are_those_of_the_library() -> None:
     options = make_parser().parse_args(["init"])
     assert (options.name, options.replicas, options.acceptors, options.registries) == ("default", None, None, None)
-    assert (options.placement, options.wait_for_nodes, options.address) == (None, 1, "auto")
+    assert (options.placement, options.wait_for_nodes, options.address) == (None, 0, "auto")
 
 
 @pytest.mark.parametrize("arguments", [each for each in SUBCOMMANDS if each != ["ls"]])
