@@ -17,6 +17,8 @@ from types import FrameType
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast, overload
 from weakref import WeakKeyDictionary, WeakSet
 
+import ray
+
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
 from concoord_ray.cluster.environment import differing_libraries
@@ -387,6 +389,9 @@ def replicated(
 def attach_or_init(ensemble: str) -> Attachment:
     """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
     found = find_attachment(ensemble)
+    if found is None and not ray.is_initialized():
+        ray.init()  # The cluster that this connects to may have the ensemble.
+        found = find_attachment(ensemble)
     if found is None:
         check_implicit_start(ensemble)
         init(ensemble)
