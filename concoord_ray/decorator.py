@@ -19,6 +19,7 @@ from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast, overload
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
+import ray
 
 from concoord_ray.client.calls import current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
@@ -487,6 +488,9 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
 def attach_or_init(ensemble: str) -> Attachment:
     """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
     found = find_attachment(ensemble)
+    if found is None and not ray.is_initialized():
+        ray.init()  # The cluster that this connects to may have the ensemble.
+        found = find_attachment(ensemble)
     if found is None:
         check_implicit_start(ensemble)
         init(ensemble)

@@ -75,7 +75,7 @@ def test_files_named_in_the_architecture_exist() -> None:
 def test_every_public_error_is_documented() -> None:
     public = {name: getattr(concoord, name) for name in concoord.__all__}
     errors = {name for name, kind in public.items() if isinstance(kind, type) and issubclass(kind, Exception)}
-    between_members = {"ProtocolViolation"}
+    between_members = {"Diverged", "ProtocolViolation"}
     explained = "".join(TEXTS.values())
     assert {name for name in errors - between_members if f"`{name}`" not in explained} == set()
 

@@ -132,7 +132,7 @@ def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEn
 def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
     reading = ensemble.make(RWLock).read
     for refused in (reading.remote, reading.aio):
-        with pytest.raises(TypeError, match="there are acquire_read and release_read"):
+        with pytest.raises(TypeError, match="use acquire_read and release_read"):
             refused()
 
 

@@ -125,7 +125,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The commands that raised, each as the fault that it is if it did not raise on the leader (Rule R24).
     raised: list[Verdict] = []
     last_token: int = 0
-    #: Whether an object of a user's class has been created.
+    #: Whether any object is of a user's class.
     has_user_code: bool = False
     #: All quarantined objects; None if they have not changed.
     quarantined: tuple[Quarantine, ...] | None = None
@@ -153,9 +153,6 @@ class Calls:
         self._ensemble = ensemble
         self._sessions: dict[int, Session] = {}
         self._ended = EndedSessions()
-        #: Whether recently expired sessions held nothing and waited for nothing. A hint, not in snapshots: a replica
-        #: that lacks it only lets the process see a SessionExpired.
-        self._was_idle: dict[int, bool] = {}
         self._nonces: dict[int, int] = {}
         self._next_session = 1
         self._tokens = self._first_token = generation << GENERATION_SHIFT
@@ -279,7 +276,7 @@ class Calls:
             text = (
                 f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
                 f"most {self._max_payload_bytes} fit. Return less at a time, or start the ensemble with a larger "
-                f"max_frame_bytes."
+                f"max_frame_bytes. Items that it took from a Queue go back there."
             )
             return refuse(ResultTooLarge(text))
         is_over = session.kept_bytes + size > _EXCESS * config.max_unacknowledged_bytes
@@ -316,9 +313,8 @@ class Calls:
     def _expire(self, entry: Entry, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
-            self._was_idle[session.id] = not (session.holdings or session.parked or self._frozen_with_holders)
-            if len(self._was_idle) > self._config.max_sessions:
-                del self._was_idle[next(iter(self._was_idle))]
+            if not (session.holdings or session.parked or self._holds_frozen(session)):
+                self._ended.idle[session.id] = None
             has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
             self._applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
             self._end(session)
@@ -442,6 +438,10 @@ class Calls:
         self.ties.set_aside(group.has, frozen)
         self._objects.stop_guards(group)
         self._note_holders([group])
+
+    def _holds_frozen(self, session: Session) -> bool:
+        frozen = (group.frozen for group in self._frozen_with_holders if group.members)
+        return any(scope.session == session.id for each in frozen if each is not None for scope, _ in each.holdings)
 
     def _note_holders(self, groups: Iterable[Group]) -> None:
         groups = (*self._frozen_with_holders, *groups)

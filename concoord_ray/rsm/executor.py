@@ -269,7 +269,7 @@ class Executor(Calls):
             self._run_ready(None)
         else:
             error = self._ended.error(entry.session, entry.seq)
-            self._reply(entry, None, refuse(error, was_idle=self._was_idle.get(entry.session, False)))
+            self._reply(entry, None, refuse(error, was_idle=entry.session in self._ended.idle))
 
     def _run_ready(self, object_id: int | None) -> None:
         """Run the guarded calls that a command has made ready, until no guard of a waiting call holds."""

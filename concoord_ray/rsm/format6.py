@@ -34,6 +34,7 @@ def read(file: ChunkedReader, ensemble: str, host: Host) -> dict[str, Any]:
         state = unpickler.load()
         while (filling := unpickler.load()) is not None:
             fill(*filling)
+    state["_ended"].idle = {}
     return {**state, "_objects": _table(state["_objects"], ensemble, host), "quarantine_state": b""}
 
 

@@ -110,6 +110,8 @@ class EndedSessions:
         self._limit = limit
         self._calls: dict[int, _Calls] = {}
         self._has_forgotten = False
+        #: Those that expired while they held nothing and waited for nothing.
+        self.idle: dict[int, None] = {}
 
     def add(self, session: Session) -> None:
         """Remember a session that is ending, while its calls still wait. Beyond the limit the oldest is forgotten."""
@@ -121,7 +123,9 @@ class EndedSessions:
                 waited.add(waiter.seq, waiter.seq)
         self._calls[session.id] = _Calls(executed, waited)
         if len(self._calls) > self._limit:
-            del self._calls[next(iter(self._calls))]
+            oldest = next(iter(self._calls))
+            del self._calls[oldest]
+            self.idle.pop(oldest, None)
             self._has_forgotten = True
 
     def stored(self) -> tuple[dict[int, tuple[Ranges, Ranges]], bool]:

@@ -132,6 +132,8 @@ class _Core(msgspec.Struct, kw_only=True):
     groups: list[_Group]
     interfaces: list[_Interface]
     codes: list[StoredCode]
+    #: Of the ended sessions.
+    idle_sessions: list[int] = []
 
 
 #: The fields of ``_Core`` that are attributes of the executor as they are, with the names of these.
@@ -155,6 +157,7 @@ def write(head: SnapshotHeader, state: State, host: Host, omit: Collection[int] 
         **{field: state[attribute] for field, attribute in _ATTRIBUTES.items()},
         sessions=[draft.session(each) for each in state["_sessions"].values()],
         ended_sessions=state["_ended"].stored(),
+        idle_sessions=list(state["_ended"].idle),
         keepers=state["_keepers"].stored(),
         timers=[(each.deadline_ns, draft.tie(each)) for each in state["_timers"].live()],
         grants=[(*call, draft.ties(grants)) for call, grants in state["_grants"].items()],
@@ -357,6 +360,7 @@ def _calls(core: _Core) -> State:
         timer.deadline_ns = deadline_ns
         timers.set(timer)
     ended.restore(*core.ended_sessions)
+    ended.idle = dict.fromkeys(core.idle_sessions)
     keepers.restore(*core.keepers)
     replies._running.update(core.replies)
     return {

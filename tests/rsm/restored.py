@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace
 
 from concoord_ray.rsm.command import Batch, Entry, Reply, encode_message
@@ -25,7 +27,8 @@ class RestoredLog(Log):
         self.batches.append(batch)
         self.applied, other = outcomes
         assert comparable(self.applied.replies) == comparable(other.replies)
-        assert replace(self.applied, replies=[]) == replace(other, replies=[])
+        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": [], "has_user_code": False}  # No state.
+        assert replace(self.applied, **local) == replace(other, **local)
         return self.applied.replies
 
     def restore(self) -> Applied:

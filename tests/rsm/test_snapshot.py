@@ -257,8 +257,8 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
 def test_snapshots_contain_all_state_of_the_executor() -> None:
     given = {"_ensemble", "_config", "_max_payload_bytes", "_few_bytes", "_first_token"}
     passing = {"_applied", "_draws", "_may_have_timers", "_refusing", "_stamped_slot"}
-    passing |= {"_frozen_with_holders", "unreadable"}
-    assert set(vars(Executor("here"))) == set(STATE) | given | passing
+    passing |= {"_frozen_with_holders", "unreadable", "_has_user_code", "_is_legacy", "_marker"}
+    assert set(vars(Executor("here"))) == set(STATE) - {"quarantine_state"} | {"_quarantines"} | given | passing
 
 
 def test_a_command_that_an_object_keeps_survives_a_restore() -> None:

@@ -270,5 +270,5 @@ def test_an_interrupted_creation_is_started_again(tmp_path: Path) -> None:
 
 def test_the_error_names_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(StorageError, match=r"file/data: .*Mend"), opened(tmp_path / "file" / "data"):
+    with pytest.raises(StorageError, match=r"file/data: .*Fix"), opened(tmp_path / "file" / "data"):
         pass
