@@ -308,6 +308,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     watch, is_ended = EnsembleWatch(DOMAIN, begun.where, None, server, server.address), threading.Event()
     thread = threading.Thread(target=watch.follow, args=(is_ended,))
     thread.start()
+    until(lambda: len(watch._served) == 2)
     begun.close()
     other.endpoint.close()
     with socket.socket() as reserved, members() as successor:
@@ -334,7 +335,7 @@ def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
         [sys.executable, "-c", script, *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as running:
         assert running.stdout is not None
-        port = Address.parse(running.stdout.readline().split()[5].rstrip("."), 0).port
+        port = Address.parse(running.stdout.readline().split()[4].rstrip("."), 0).port
         query = dns.message.make_query(SERVICE, "SRV")
         until(lambda: texts(dns.query.udp(query, "127.0.0.1", port=port, timeout=PATIENCE_S)))
         running.send_signal(2)

@@ -28,7 +28,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
-from concoord_ray.client import gateway
+from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
@@ -487,6 +487,7 @@ def simulated(replaced: Mapping[Any, Any]) -> Iterator[None]:
     logger.setLevel(logging.CRITICAL + 1)  # The trace has all that matters.
     try:
         with ExitStack() as times:
+            times.enter_context(patch.object(calls, "make_handle", calls._description))  # Even if Ray is imported.
             for module, name, value in _TIMES:
                 times.enter_context(patch.object(module, name, value))
             yield

@@ -6,7 +6,6 @@ More of them: ``python -m tests.sim --kind KIND --seeds 20000``. ``CONCOORD_SIM_
 from __future__ import annotations
 
 import os
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -71,8 +70,7 @@ def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() ->
 @pytest.mark.parametrize(("kind", "seeds"), [(Kind.FULL, 2), (Kind.THREADING, 2), (Kind.PROTOCOL, 4)])
 def test_a_seed_gives_the_same_trace_in_every_process(kind: Kind, seeds: int) -> None:
     """Also where Python hashes strings differently, as it does in each process."""
-    with ThreadPoolExecutor(1) as pool:  # Tests of interrupts may leave an exception in the main thread's tracebacks.
-        here = list(pool.map(lambda seed: run(seed, kind).trace_hash, range(seeds)))
+    here = [run(seed, kind).trace_hash for seed in range(seeds)]
     elsewhere = [outcome.trace_hash for outcome in run_many(range(seeds), kind, JOBS)]
     assert here == elsewhere
     assert len(set(here)) == len(here)
