@@ -278,12 +278,26 @@ class Supervisor:
             self._executor.stream(_restoration(self._restoring, self._skip))
         elif self._reloading is not None and not self._needs_standby:
             if self._reloading.process is None:
-                self._pending = self._executor.fork()
+                self._fork()
         elif self._needs_standby or (self._snapshots.taken is not None and self._may_save()):
-            self._pending = self._executor.fork()
+            self._fork()
         elif (job := self._next_job()) is not None:
             self._pending = job
             self._executor.send(job)
+
+    def _fork(self) -> None:
+        try:
+            self._pending = self._executor.fork()
+        except OSError as error:
+            self._fork_failed(str(error))
+            self._advance()
+
+    def _fork_failed(self, reason: str) -> None:
+        """Go on with the old standby, and without the snapshot; both are tried again later."""
+        text = f"The executor cannot fork: {reason}."
+        logger.warning(text)
+        self._needs_standby, self._ahead_s = False, 0.0
+        (self._reloading or self._snapshots).end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
         return self._snapshots.process is None and self._next_slot >= self._reported_slot
@@ -346,10 +360,7 @@ class Supervisor:
         assert isinstance(copy, ExecutorProcess)
         if not response.pid or not copy.is_open:
             copy.kill()
-            text = "The executor cannot fork: its node is short of memory or of processes."
-            logger.warning(text)
-            self._needs_standby, self._ahead_s = False, 0.0
-            (self._reloading or self._snapshots).end(SnapshotFailed(text))
+            self._fork_failed("its node is short of memory or of processes")
             return
         copy.pid = response.pid
         if not self._needs_standby:

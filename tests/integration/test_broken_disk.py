@@ -19,6 +19,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import ConfigurationError, EnsembleStatus, MemberStatus, OutcomeUnknown, QuorumLost
+from concoord_ray.rsm.marker import SIZE_BYTES
 from concoord_ray.storage.durable import FILE_NAME as DATABASE
 from concoord_ray.storage.durable import log_of
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
@@ -77,7 +78,7 @@ def test_a_member_that_cannot_write_stops_and_the_others_continue(storage: Path)
     acceptor = next(each for each in before.acceptors if each.index != follower.index)
     for member in (acceptor, follower):
         assert member.pid is not None
-        resource.prlimit(member.pid, resource.RLIMIT_FSIZE, (0, 0))
+        resource.prlimit(member.pid, resource.RLIMIT_FSIZE, (SIZE_BYTES, SIZE_BYTES))  # A marker is a file in memory.
     _await_fault(acceptor, storage, counter)
     _await_fault(follower, storage, counter)
     _assert_same_identities(before)
