@@ -19,8 +19,8 @@ TIMEOUT_S = 90
 
 
 def command(cluster: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run a ``concoord`` command to its end."""
-    return subprocess.run(
+    """Run a ``concoord`` command to its end; leave out what Ray prints in every driver."""
+    done = subprocess.run(
         [sys.executable, "-m", "concoord_ray", *arguments, "--address", cluster],
         cwd=Path(concoord.__file__).parents[1],
         env=os.environ | environment,
@@ -29,6 +29,8 @@ def command(cluster: str, *arguments: str, **environment: str) -> subprocess.Com
         timeout=TIMEOUT_S,
         check=False,
     )
+    done.stdout = "".join(line for line in done.stdout.splitlines(keepends=True) if "(raylet)" not in line)
+    return done
 
 
 def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:

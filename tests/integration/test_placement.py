@@ -23,13 +23,15 @@ counter = concoord.Counter.options(ensemble="spread").remote()
 
 @ray.remote
 def count(counter):
-    return ray.get(counter.increment.remote()), counter.increment()
+    counts = ray.get(counter.increment.remote()), counter.increment()
+    here = ray.get_runtime_context().get_node_id()
+    return *counts, here in {gateway.node_id for gateway in concoord.status("spread").gateways}
 
 for n, node in enumerate(ray.nodes()):
     there = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
     print(*ray.get(count.options(scheduling_strategy=there).remote(counter)))
 status = concoord.status("spread")
-print(len({replica.node_id for replica in status.replicas}), len({gateway.node_id for gateway in status.gateways}))
+print(len({replica.node_id for replica in status.replicas}))
 concoord.shutdown("spread")
 ray.shutdown()
 cluster.shutdown()
@@ -38,4 +40,4 @@ cluster.shutdown()
 
 def test_strict_spread_puts_each_replica_on_a_node_and_each_node_has_a_gateway(drivers: Drivers) -> None:
     """The nodes have one CPU each, which the ensemble leaves to the tasks."""
-    assert drivers.run(TWO_NODES, connect=False, timeout_s=INIT_TIMEOUT_S) == ["1 2", "3 4", "2 2"]
+    assert drivers.run(TWO_NODES, connect=False, timeout_s=INIT_TIMEOUT_S) == ["1 2 True", "3 4 True", "2"]
