@@ -69,7 +69,7 @@ def worker_id() -> bytes:
     """
     try:
         worker: Any = ray._private.worker.global_worker
-        # ``ray.shutdown`` drops the node first: a thread that attached after that would use the core while it goes down.
+        # ``ray.shutdown`` drops the node first: a thread that attached after that would use the core as it goes down.
         return bytes(worker.worker_id) if worker.connected and worker.node is not None else b""
     except AttributeError:
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""

@@ -185,7 +185,7 @@ class Executor(Calls):
             self._tokens += _TOKENS_IN_LOG  # Skipped calls may have drawn some, which must not repeat (Rule R19).
         quarantines.enforce([each for each in verdicts if each.entry == BEFORE_ENTRIES], None)
         if self.unreadable:
-            raise unreadable_fault(self.unreadable)
+            raise unreadable_fault(self)
         if self._fire_timers():
             self._run_ready(None)
         for index, entry in enumerate(batch.entries):

@@ -40,7 +40,7 @@ from concoord_ray.rsm.command import (
 from concoord_ray.rsm.groups import owner_of
 from concoord_ray.rsm.marker import MARKER, mark
 from concoord_ray.rsm.objects import raised, refuse
-from concoord_ray.rsm.pickling import told
+from concoord_ray.rsm.pickling import named, told
 from concoord_ray.rsm.sessions import Answer
 from concoord_ray.rsm.snapshot import SnapshotFailed
 
@@ -327,10 +327,12 @@ def _cannot(object_id: int, method: str, cause: str) -> CannotExecute:
     return CannotExecute(MARKER.position().fault(cause, is_missing_code=True))
 
 
-def unreadable_fault(reasons: dict[int, str]) -> CannotExecute:
+def unreadable_fault(executor: Executor) -> CannotExecute:
     """Return the fault of the first object that a snapshot could not restore, and of all with the same reason."""
+    reasons = executor.unreadable
     first, reason = next(iter(reasons.items()))
-    fault = _cannot(first, "unpickling", f"failed: {reason}").fault
+    info = executor.objects.info(first)
+    fault = _cannot(first, "unpickling", f"failed: {reason}" + (f", for {named(info)}" if info else "")).fault
     return CannotExecute(replace(fault, objects=tuple(each for each in reasons if reasons[each] == reason)))
 
 
