@@ -49,6 +49,7 @@ def test_each_alert_fires_in_its_case_and_in_no_other() -> None:
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(900)
 def test_prometheus_answers_the_dashboard_and_sees_a_failover(tmp_path: Path) -> None:
     """Only ``ray[default]`` serves metrics. It gets its own environment, since other tests use plain Ray."""

@@ -27,7 +27,7 @@ from tests.integration.members import leader
 from tests.integration.nodes import SMALL_HEAD, Node, Nodes, can_mount
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(620)]
 
 #: More notice than Ray's 30 s, for a busy machine. A node ends as soon as it is empty.
 LONG_NOTICE = {"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "80"}

@@ -155,7 +155,7 @@ STATE_MACHINE = (
         replacing(EndedSessions, "error", lambda self, session, seq: SessionExpired("ended")),
         frozenset({"Linearizable", "MutualExclusion"}),
         60,
-        first_seed=380,
+        first_seed=80036,
     ),
     Mutant(
         "a replica keeps its reply routes after it steps down",
@@ -163,6 +163,7 @@ STATE_MACHINE = (
         lambda: patch.object(Service, "_notice_leadership", _keeps_routes(Service._notice_leadership)),
         frozenset({"Liveness"}),
         400,
+        first_seed=570,
     ),
     Mutant(
         "replicas give different fencing tokens",
@@ -444,7 +445,7 @@ GRANTS = (
         lambda: patch.object(Holdings, "undo", _only_what_is_out(Holdings.undo)),
         frozenset({"NoLostWakeups"}),
         50,
-        first_seed=280,
+        first_seed=681,
     ),
     Mutant(
         "a cancelled acquire of several permits keeps them",
