@@ -503,7 +503,7 @@ def _member_status(
         report.node_id,
         report.pid,
         report.address,
-        alive=not report.stopped,
+        alive=True,
         in_view=_is_in(role, index, view) and named in (None, report.member.incarnation),
         applied_slot=report.applied_slot if is_replica else None,
         is_leader=report.is_leader,

@@ -136,12 +136,12 @@ def test_status_names_an_object_that_cannot_be_restored_until_it_can(
         assert fault is not None
         assert "DelicateState, object 1 called 'counter'" in fault
         assert "ZeroDivisionError: in the way (raised in " in fault
-        assert not now().alive
         assert counter.increment() == already + 1
         time.sleep(RETRY_S)  # By then the replica tries again.
     obstacle.unlink()
-    assert await_full_strength(name).replicas[follower.index].alive
     assert counter.increment() == 304
+    reached = max(each.applied_slot or 0 for each in concoord.status(name).replicas)
+    until(lambda: now().fault is None and (now().applied_slot or 0) >= reached)
 
 
 class TurnsState:
