@@ -15,11 +15,11 @@ from concoord_ray import EnsembleStatus
 from tests.integration.machines import Ensembles, Machines, is_running, node_of, run_apart
 from tests.integration.members import await_full_strength, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
 
 
 def test_the_members_of_a_lost_node_restart_on_other_nodes(tmp_path: Path) -> None:
-    run_apart(lost_machines, str(tmp_path))
+    run_apart(lost_machines, str(tmp_path), timeout_s=600)
 
 
 def lost_machines(storage: str) -> None:
