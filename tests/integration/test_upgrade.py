@@ -139,13 +139,12 @@ def test_old_handles_reach_the_new_methods() -> None:
     concoord.upgrade("changing", After)
     assert [old.read(), asyncio.run(old.read.aio()), ray.get(old.read.remote(), timeout=60)] == [1, 2, 3]
     in_task: Any = ray.remote(lambda handle: ray.get(handle.read.remote()))
-    with pytest.raises(concoord.ProtocolViolation, match="get a new handle"):
-        ray.get(in_task.remote(old), timeout=90)
+    assert ray.get(in_task.remote(old), timeout=90) == 4
     for _ in range(2):  # Before and after the handle has learned of the upgrade.
         with pytest.raises(AttributeError, match="no public method 'removed' in version 2"):
             old.removed()
         assert old.added() == "added"
-    assert len(old) == 3
+    assert len(old) == 4
     concoord.delete(old)
 
 
