@@ -114,7 +114,7 @@ def _command(*arguments: str) -> str:
     done = subprocess.run([*command, "--address", address], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, f"concoord {' '.join(arguments)} exits with {done.returncode}: {done.stderr}"
     _say(f"concoord {' '.join(arguments)}")
-    return done.stdout
+    return re.sub(r".*\(raylet\).*\n", "", done.stdout)  # Ray prints its warnings in every driver.
 
 
 def _say(what: str) -> None:
