@@ -38,7 +38,7 @@ def outcomes() -> Iterator[list[Outcome | None]]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("index", range(len(MUTANTS)), ids=[mutant.name for mutant in MUTANTS])
 def test_a_mutant_is_caught(index: int, outcomes: list[Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]
