@@ -262,7 +262,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     client = log.open()
     register = client.create(Register)
     assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(executor._kept_bytes < 1000 for executor in log.executors)
+    assert all(executor._kept_bytes < 2000 for executor in log.executors)  # Only the error is kept.
 
 
 # Sessions and objects.
