@@ -58,7 +58,7 @@ QUARANTINED = Metric("quarantined_objects", "Objects in quarantine.")
 
 
 class Meter:
-    """What one member has measured since the last export. Gauges and counts are by metric and label value."""
+    """One member's measurements since the last export. Gauges and counts are by metric and label value."""
 
     def __init__(self, *counters: Metric) -> None:
         """The ``counters`` are exported even while they are zero, so that Prometheus sees their first increase."""
@@ -68,7 +68,7 @@ class Meter:
 
 
 class EventKind(str, enum.Enum):
-    """What an operator is told by default."""
+    """An event that is logged for operators by default."""
 
     ELECTION = "election"
     VIEW_CHANGE = "view change"

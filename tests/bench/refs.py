@@ -1,4 +1,4 @@
-"""What ``.remote()`` costs where users call it, next to an ``asyncio.Semaphore`` in one bare async actor."""
+"""The cost of ``.remote()`` where users call it, next to an ``asyncio.Semaphore`` in one bare async actor."""
 
 from __future__ import annotations
 

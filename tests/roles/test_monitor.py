@@ -1,4 +1,4 @@
-"""What replicas measure and log, in an ensemble on virtual time."""
+"""The metrics and logs of replicas, in an ensemble on virtual time."""
 
 from __future__ import annotations
 
