@@ -17,15 +17,18 @@ DEV     := $(VENV)/.dev
 PINNED := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
+# Keeps a Ray of one node on 127.0.0.1.
+LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
+
 # Without compiled modules every process of an ensemble would compile them anew: a quarter of a second each.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint bench sim versions constraints clean
+.PHONY: help setup demo client server test test-all lint bench sim docs examples versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | test-all | lint | bench | sim | versions | constraints | clean"
+	@echo "make setup | test-all | lint | bench | sim | docs | examples | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -36,10 +39,19 @@ client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
 test: $(DEV)
-	CONCOORD_SIM_SEEDS=50 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=50 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
 
 test-all: $(DEV)
-	$(BIN)/python -m pytest $(ARGS)
+	tests/isolated.sh $(BIN)/python -m pytest $(ARGS)
+
+# In an environment of their own: with Ray's libraries installed, every node of the other tests would start more slowly.
+examples:
+	$(PYTHON) -m venv $(VENV)/examples
+	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[examples]' pytest-timeout
+	$(LOOPBACK) $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
+
+docs: $(DEV)
+	$(BIN)/mkdocs build --strict
 
 lint: $(DEV)
 	$(BIN)/ruff check .

@@ -29,6 +29,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     Diverged,
     FrameTooLarge,
+    HistoryLost,
     NoSuchObject,
     NotDeterministic,
     ObjectExists,
@@ -47,6 +48,7 @@ from concoord_ray.errors import (
 )
 
 if TYPE_CHECKING:
+    from concoord_ray.client.watch import Watch
     from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
     from concoord_ray.decorator import (
         ArgumentsIgnored,
@@ -74,9 +76,11 @@ if TYPE_CHECKING:
         status,
     )
     from concoord_ray.handle import Handle, Method
+    from concoord_ray.objects.history import Change
     from concoord_ray.rsm.context import now, random
     from concoord_ray.rsm.methods import blocking, gives_back, readonly, takes, when
     from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable
+    from concoord_ray.rsm.timer import Timer, call_later
     from concoord_ray.shipped import (
         AtomicLong,
         AtomicReference,
@@ -102,12 +106,14 @@ if TYPE_CHECKING:
         Pinger,
         PriorityQueue,
         Queue,
+        RateLimiter,
         RLock,
         RWLock,
         Semaphore,
         Set,
         Stack,
     )
+    from concoord_ray.typed import Typed, method
 
 __all__ = [
     "ArgumentsIgnored",
@@ -119,6 +125,7 @@ __all__ = [
     "BoundedSemaphore",
     "CallCancelled",
     "CallTimeout",
+    "Change",
     "ConcoordError",
     "Condition",
     "ConfigurationError",
@@ -133,6 +140,7 @@ __all__ = [
     "Event",
     "FrameTooLarge",
     "Handle",
+    "HistoryLost",
     "JobManager",
     "LibraryMismatch",
     "LifoQueue",
@@ -159,6 +167,7 @@ __all__ = [
     "QuorumLost",
     "RLock",
     "RWLock",
+    "RateLimiter",
     "ReplicatedClass",
     "ResultTooLarge",
     "Semaphore",
@@ -171,9 +180,13 @@ __all__ = [
     "StorageCorrupt",
     "StorageError",
     "StorageFailed",
+    "Timer",
+    "Typed",
     "Unauthorized",
+    "Watch",
     "backup",
     "blocking",
+    "call_later",
     "delete",
     "get",
     "gives_back",
@@ -182,6 +195,7 @@ __all__ = [
     "kill_session",
     "lease",
     "list_objects",
+    "method",
     "now",
     "ps",
     "random",
@@ -231,6 +245,10 @@ _HOMES = {
         ),
         ("handle", "Handle", "Method"),
         ("cluster.members", "EnsembleStatus", "MemberStatus"),
+        ("client.watch", "Watch"),
+        ("objects.history", "Change"),
+        ("typed", "Typed", "method"),
+        ("rsm.timer", "Timer", "call_later"),
         ("rsm.context", "now", "random"),
         ("rsm.methods", "blocking", "gives_back", "readonly", "takes", "when"),
         ("rsm.snapshot", "SnapshotFailed", "SnapshotUnusable"),

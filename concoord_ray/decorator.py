@@ -15,33 +15,63 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from types import FrameType, FunctionType
-from typing import Any, Generic, NamedTuple, ParamSpec, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    cast,
+    overload,
+)
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 import ray
 
-from concoord_ray.client.calls import current_owner
+from concoord_ray.client.calls import GIVES_BACK, current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
-from concoord_ray.ensemble import DEFAULT_ENSEMBLE, checked_object_name, get, init
+from concoord_ray.ensemble import checked_object_name, handle_of, init, name_prefix, or_default
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.handle import Handle, resolved, resolved_async
+from concoord_ray.porting import check_methods, check_options
 from concoord_ray.rsm.classes import found_at, goes_by_value, pin, read_again, replicable, version_of
 from concoord_ray.rsm.codec import encode, encode_arguments, encode_class
-from concoord_ray.rsm.command import PLAIN_TYPES, About, Create, Lookup, ObjectInfo, Upgrade, encode_message
+from concoord_ray.rsm.command import (
+    OWN,
+    PLAIN_TYPES,
+    About,
+    Create,
+    Hold,
+    Keep,
+    Keeping,
+    Lookup,
+    ObjectInfo,
+    Upgrade,
+    encode_message,
+)
 from concoord_ray.rsm.context import executing
 from concoord_ray.rsm.identity import package_of
 from concoord_ray.rsm.library import PYTHON, OtherPython
 from concoord_ray.rsm.methods import OnClass, check_names, functions, method_flags, method_help, static
+from concoord_ray.typed import Typed
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 T = TypeVar("T")
 P = ParamSpec("P")
-#: The result of ``.remote()``: ``Handle[T]``, or a subclass that knows the methods of ``T``.
-H_co = TypeVar("H_co", bound=Handle[Any], covariant=True)
+C = TypeVar("C", bound=type[Typed])
+#: The result of ``.remote()``: ``Handle[T]``, or the class itself if it is ``Typed``.
+H_co = TypeVar("H_co", covariant=True)
 
 _OURS = f"{__name__.partition('.')[0]}."
 
@@ -51,16 +81,42 @@ _warned: WeakSet[type] = WeakSet()
 _LONGEST_TEXT = 80
 
 
+class Options(TypedDict, total=False):
+    """The options of ``@replicated(...)`` and ``.options(...)``.
+
+    Ray's other options are accepted if every object meets their purpose, as that of ``max_restarts``. The rest raise
+    ConfigurationError, which says what to write instead.
+    """
+
+    #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
+    #: exists until no process can reach it any more, as Ray's actors do.
+    name: str | None
+    #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
+    namespace: str | None
+    #: Use the object of that name if there is one. It stays as it is, with a warning if it is of another version of
+    #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
+    get_if_exists: bool
+    #: "detached" keeps even an object without a name until it is deleted.
+    lifetime: Literal["detached", "non_detached"] | None
+    #: The ensemble that has the object.
+    ensemble: str | None
+
+
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
-    def __init__(
-        self, cls: type[Any], *, name: str | None = None, ensemble: str = DEFAULT_ENSEMBLE, get_if_exists: bool = False
-    ) -> None:
+    def __init__(self, cls: type[Any], **options: Any) -> None:
+        check_options(cls.__name__, options, Options.__annotations__)
         self._cls = cls
-        self._name = None if name is None else checked_object_name(name)
-        self._ensemble = ensemble
-        self._get_if_exists = get_if_exists
+        #: The options that were given.
+        self.chosen = options
+        name, prefix, lifetime = options.get("name"), name_prefix(options.get("namespace")), options.get("lifetime")
+        self._name = None if name is None else prefix + checked_object_name(name)
+        if lifetime not in (None, "detached") and (lifetime != "non_detached" or name is not None):
+            raise ConfigurationError(
+                f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
+                f"concoord.delete(handle)."
+            )
 
     def __repr__(self) -> str:
         return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
@@ -74,33 +130,20 @@ class ReplicatedClass(Generic[P, H_co]):
         """Creates an ordinary local object when called, for unit tests: ``Counter.__wrapped__(3).increment()``."""
         return LocalClass(self._cls)
 
-    def options(
-        self, *, name: str | None = None, ensemble: str | None = None, get_if_exists: bool | None = None
-    ) -> ReplicatedClass[P, H_co]:
-        """Return the same class with other options, by Ray's convention.
-
-        ``name``: the name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a
-        name it exists until no process can reach it any more, as Ray's actors do; see ``cluster.lifelines``.
-        ``get_if_exists``: use the object of that name if there is one. It stays as it is, with a warning if it is of
-        another version of this class (EditedClassWarning), or was created with other arguments (ArgumentsIgnored). If
-        it is of another class, ObjectExists is raised. ``ensemble``: the ensemble that has the object.
-        """
-        if get_if_exists and name is None and self._name is None:
+    def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
+        """Return the same class with other ``Options``, by Ray's convention."""
+        chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
+        if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
-        return ReplicatedClass(
-            self._cls,
-            name=self._name if name is None else name,
-            ensemble=self._ensemble if ensemble is None else ensemble,
-            get_if_exists=self._get_if_exists if get_if_exists is None else get_if_exists,
-        )
+        return ReplicatedClass(self._cls, **chosen)
 
-    def remote(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
+    def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Create an object, and return its handle.
 
         Raises what the constructor raised, and ``ObjectExists`` if the name is taken. Retried automatically when the
         leader changes; the object is created once.
         """
-        attachment = attach_or_init(self._ensemble)
+        attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
         given = resolved(args, kwargs)
         creation = self._creation(*given)
         _warn_of_libraries(attachment, self._cls)
@@ -109,7 +152,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
-        attachment = attachment_to(self._ensemble)
+        attachment = attachment_to(or_default(self.chosen.get("ensemble")))
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given)
         if _compared.get(self._cls) != attachment.plan.run_id:
@@ -120,14 +163,18 @@ class ReplicatedClass(Generic[P, H_co]):
     def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, said: dict[str, str]) -> H_co:
         _warn_of_edit(self._cls, creation, info)
         _warn_of_other_arguments(info, said)
-        lifeline = Lifeline.of_creator(info.object_id, attachment.client) if info.name is None else None
-        return cast("H_co", Handle(self._ensemble, attachment.plan.ensemble, info, lifeline))
+        lifeline = None
+        if info.name is None and self.chosen.get("lifetime") == "detached":
+            attachment.client.call(Keep(OWN, Keeping.FOR_GOOD, (Hold(info.object_id),)), flags=GIVES_BACK)
+        elif info.name is None:
+            lifeline = Lifeline.of_creator(info.object_id, attachment.client)
+        return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
 
     def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Create:
         shipped = _shipped(self._cls)
         return Create(
             name=self._name,
-            get_if_exists=self._get_if_exists,
+            get_if_exists=bool(self.chosen.get("get_if_exists")),
             class_id=shipped.about.class_id,
             class_name=self._cls.__name__,
             cls=shipped.encoded,
@@ -352,23 +399,27 @@ def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:
         _warn(text, ArgumentsIgnored)
 
 
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
+
+
+@overload
+def replicated(cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+
 @overload
 def replicated(cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
 
 
 @overload
-def replicated(
-    cls: None = None, *, name: str | None = None, ensemble: str = DEFAULT_ENSEMBLE, determinism: Determinism = "refuse"
-) -> Callable[[Callable[P, T]], ReplicatedClass[P, Handle[T]]]: ...
+def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options]) -> _Decorator: ...
 
 
-def replicated(
-    cls: Callable[P, T] | None = None,
-    *,
-    name: str | None = None,
-    ensemble: str = DEFAULT_ENSEMBLE,
-    determinism: Determinism = "refuse",
-) -> ReplicatedClass[P, Handle[T]] | Callable[[Callable[P, T]], ReplicatedClass[P, Handle[T]]]:
+def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
     """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
 
     The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
@@ -388,10 +439,12 @@ def replicated(
     ``determinism="ignore"`` does not check.
     """
 
-    def decorate(decorated: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]:
+    def decorate(decorated: Any) -> type:
+        if isinstance(decorated, ray.actor.ActorClass):
+            raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
-        options = {"name": None if name is None else checked_object_name(name), "ensemble": ensemble}
+        ReplicatedClass(decorated, **options)  # Checks them.
         _check(decorated, determinism)
         if executing() is None:  # Else a replica is importing it, for an object that uses it as a library.
             pin(decorated.__module__)
@@ -401,7 +454,7 @@ def replicated(
         for attribute in ("remote", "options", "aio", "__wrapped__"):
             setattr(decorated, attribute, _Attribute(decorated, attribute, options))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
-        return cast("ReplicatedClass[P, Handle[T]]", decorated)
+        return decorated
 
     return decorate if cls is None else decorate(cls)
 
@@ -409,11 +462,12 @@ def replicated(
 def _check(cls: type, determinism: Determinism) -> None:
     methods = method_flags(cls)
     check_names(cls, methods)
+    check_methods(cls, methods)
     check(cls, methods, determinism)
 
 
 def upgrade(
-    name_or_handle: str | Handle[Any],
+    name_or_handle: str | Handle[Any] | Typed,
     cls: Any,
     migrate: Callable[[Any], object] | None = None,
     *,
@@ -434,7 +488,7 @@ def upgrade(
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
     if isinstance(decorated, ReplicatedClass):
-        cls, ensemble = decorated._cls, ensemble or decorated._ensemble
+        cls, ensemble = decorated._cls, ensemble or decorated.chosen.get("ensemble")
     elif isinstance(cls, type):
         _check(cls, "refuse")
     classes = tuple(classes)
@@ -443,9 +497,7 @@ def upgrade(
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-    handle = name_or_handle
-    if not isinstance(handle, Handle):
-        handle = get(handle, ensemble=ensemble or DEFAULT_ENSEMBLE)
+    handle = handle_of(name_or_handle, ensemble)
     others, (encoded, methods, about) = _by_id(classes), _shipped(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)

@@ -29,7 +29,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, CoroutineType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple
 
 from concoord_ray.errors import ConfigurationError, NotDeterministic
@@ -75,10 +75,9 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> No
     sure = [finding for finding in found if finding.rule.is_sure]
     if sure and determinism == "refuse":
         told = "\n".join(map(str, sure))
-        raise NotDeterministic(
-            f"{told}\nReplicas would not agree, or callers would have no result. If it is right as it is, decorate the "
-            f'class with @concoord.replicated(determinism="warn").'
-        )
+        if all(finding.rule.can_run for finding in sure):
+            told += '\nIf it is right as it is, decorate the class with @concoord.replicated(determinism="warn").'
+        raise NotDeterministic(told)
     for finding in found:
         text = f'{finding} (@concoord.replicated(determinism="ignore") keeps quiet.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))
@@ -93,7 +92,11 @@ class Rule(NamedTuple):
     names: str = ""
     #: Whether replicas certainly differ; otherwise it is only a warning.
     is_sure: bool = True
+    #: Whether such code runs at all on a replica, so that ``determinism="warn"`` is a way out.
+    can_run: bool = True
 
+
+_LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
 
 # fmt: off
 #: ``*`` stands for all names in a module's ``__all__``. Calls of ``gmtime/0`` break the rule only if they have at most
@@ -114,16 +117,27 @@ _RULES = (
          "use uuid.UUID(int=concoord.random().getrandbits(128)), or pass it as an argument", """
         uuid: uuid1 uuid4 uuid6 uuid7 getnode"""),
     Rule("holds up every call of the ensemble",
-         "let callers wait: @concoord.when, or a timeout of a concoord.Condition", "time: sleep"),
+         _LATER, "time: sleep"),
+    Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
+    Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
+         "callers hold it between calls, give them a concoord.Lock.remote()",
+         "threading: Lock RLock; asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
+    *(Rule("waits in its own process", f"give callers a concoord.{name}.remote(...) instead; or keep a plain {state}, "
+           f"and put @concoord.when(lambda self: {guard}) above the method that waits",
+           f"threading: {name}; asyncio: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
+      for names, state, guard in (("Semaphore BoundedSemaphore", "count", "self.free > 0"),
+                                  ("Event Condition Barrier", "attribute", "self.is_ready"),
+                                  ("Queue LifoQueue PriorityQueue", "list", "self.items")) for name in names.split()),
+    Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
     Rule("asks where it runs, which differs between replicas", "pass the value as an argument", """
         os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;
         platform: node platform uname system machine release version python_version; getpass: getuser;
         threading: get_ident get_native_id current_thread"""),
-    Rule("uses threads, processes or their locks",
-         "calls run one at a time and need no lock; start work in the caller", """
+    Rule("uses threads, processes or an event loop",
+         "start work in the caller, or by concoord.call_later(seconds, self.method)", """
         threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
         concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
-        queue: Queue LifoQueue PriorityQueue SimpleQueue"""),
+        queue: SimpleQueue"""),
     Rule("reaches out of the replicated state", "do it in the caller, and pass the result as an argument", """
         builtins: open input breakpoint; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
@@ -145,7 +159,8 @@ _RULES = (
 )
 _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
-_COROUTINE = Rule("is a coroutine, and nothing awaits it", "make it an ordinary method: callers have .aio()")
+_AWAITS = Rule("awaits, and replicated methods have no event loop",
+               "await in the caller, or put @concoord.when(lambda self: ...) above the method", can_run=False)
 _REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 _SHARED = Rule("changes what is not replicated", "keep it in an attribute of the object", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
@@ -222,10 +237,6 @@ class _Scan:
         """Read a method and its guard, unless it runs on one replica alone."""
         self.method = f"{self._cls.__name__}.{name}"
         member = static(self._cls.__mro__, name)[1]
-        for function in filter(self._is_users, functions(member)):
-            code = function.__code__
-            if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
-                self.note(code.co_filename, code.co_firstlineno, f"async def {function.__name__}", _COROUTINE)
         if not flags & MethodFlag.READONLY:
             if flags & MethodFlag.GUARDED:
                 self.read(guard_of(getattr(self._cls, name)).function, self._cls)
@@ -235,7 +246,7 @@ class _Scan:
         """Add a finding. With an ``attribute``, it counts only if that is always a set."""
         self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
 
-    def _is_users(self, function: FunctionType) -> bool:
+    def is_users(self, function: FunctionType) -> bool:
         """Return whether to read a function: if it is not installed, or belongs to the package of the class."""
         if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
             return True
@@ -246,7 +257,7 @@ class _Scan:
         """Read the user's functions in ``member``, which is an attribute of ``cls`` if that is known."""
         for function in functions(member):
             code = function.__code__
-            if code in self._seen or len(self._seen) >= _FUNCTIONS or not self._is_users(function):
+            if code in self._seen or len(self._seen) >= _FUNCTIONS or not self.is_users(function):
                 continue
             self._seen.add(code)
             cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
@@ -283,11 +294,15 @@ _BLANK = _Value()
 
 def _steps(code: CodeType) -> Iterator[dis.Instruction]:
     """Yield the instructions without their prefixes, and those that Python 3.13 joins one by one."""
-    for step in dis.get_instructions(code):
+    prefix = None
+    for instruction in dis.get_instructions(code):
+        step, prefix = instruction._replace(offset=(prefix or instruction).offset), None  # Jumps go to the prefix.
         if "FAST" in step.opname and isinstance(step.argval, tuple):
             for op, name in zip(re.findall("LOAD_FAST|STORE_FAST", step.opname), step.argval, strict=True):
                 yield step._replace(opname=op, opcode=dis.opmap[op], argval=name)
-        elif step.opname not in ("EXTENDED_ARG", "PRECALL", "KW_NAMES"):
+        elif step.opname in ("EXTENDED_ARG", "PRECALL", "KW_NAMES"):
+            prefix = step
+        else:
             yield step
 
 
@@ -376,6 +391,8 @@ class _Function:
             self._order(top)
         elif op in ("STORE_FAST", "STORE_DEREF") and self._stores[name] == 1:
             self._known[name] = top
+        elif op == "GET_AWAITABLE" and top.cls is not CoroutineType:
+            self._note("await", _AWAITS)
         elif op == "STORE_GLOBAL":
             self._note(f"global {name}", _SHARED)
         elif op == "STORE_ATTR" and top.obj is not None:
@@ -433,8 +450,9 @@ class _Function:
             self._order(arg)
         elif obj is super:
             return callee
-        if not isinstance(obj, type):
-            return _BLANK
+        if not isinstance(obj, type):  # A user's coroutine is read too, so its own awaits are found.
+            is_read = any(inspect.iscoroutinefunction(each) and self._scan.is_users(each) for each in functions(obj))
+            return _Value(cls=CoroutineType) if is_read else _BLANK
         for name in ("__new__", "__init__"):
             self._scan.read(static(obj.__mro__, name)[1], obj)
         is_known = str(obj.__module__).partition(".")[0] in sys.stdlib_module_names

@@ -16,7 +16,9 @@ the next ``recover`` continues from the file.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
+import os
 import re
 import secrets
 import socket
@@ -25,13 +27,13 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast, get_origin, overload
 
 import msgspec
 import ray
 
 from concoord_ray.cluster import actors, environment, records
-from concoord_ray.cluster.attachment import ask, attachment_to, detach
+from concoord_ray.cluster.attachment import ask, attachment_to, detach, is_forked
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     MemberStatus,
@@ -45,11 +47,12 @@ from concoord_ray.cluster.members import (
 )
 from concoord_ray.cluster.records import NameRecord, Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_data, find_replaced, next_generation
-from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, with_environment
+from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, variable_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
 from concoord_ray.handle import Handle
 from concoord_ray.paxos.membership import Size
+from concoord_ray.ray_private import is_worker
 from concoord_ray.rsm.command import (
     Delete,
     DescribeObject,
@@ -70,13 +73,16 @@ from concoord_ray.rsm.inspection import (
     decode_session_uses,
     decode_uses,
 )
+from concoord_ray.rsm.methods import OnClass, method_flags
 from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotHeader
 from concoord_ray.rsm.snapshot import header as snapshot_header
 from concoord_ray.storage.files import checked_target, machine_faults, make_directory, read_file, write_file
+from concoord_ray.typed import Typed
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_ENSEMBLE = "default"
+T = TypeVar("T")
+
 _LOOK_AGAIN_S = 0.1
 #: Time without a leader before ``init`` says why it waits.
 _LEADERLESS_S = 10.0
@@ -135,7 +141,7 @@ class Ensemble:
 
 
 def init(
-    name: str = DEFAULT_ENSEMBLE,
+    name: str | None = None,
     *,
     replicas: int | None = None,
     acceptors: int | None = None,
@@ -150,6 +156,8 @@ def init(
     **settings: Any,
 ) -> Ensemble:
     """Start the ensemble called ``name``, or attach to it if it runs.
+
+    Wherever no ensemble is named, it is the one in ``CONCOORD_ENSEMBLE``, or else the one called "default".
 
     A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
     the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, in memory.
@@ -179,7 +187,9 @@ def init(
     """
     settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
-    return start_or_attach(name, {**settings, "storage": storage, "runtime_env": runtime_env}, {}, timeout_s)
+    return start_or_attach(
+        or_default(name), {**settings, "storage": storage, "runtime_env": runtime_env}, {}, timeout_s
+    )
 
 
 def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
@@ -270,7 +280,7 @@ def _await_end(name: str, until_s: float) -> NameRecord:
     return held
 
 
-def shutdown(name: str = DEFAULT_ENSEMBLE) -> None:
+def shutdown(name: str | None = None) -> None:
     """Stop the ensemble. No effect if there is none.
 
     Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` starts it again from them. To
@@ -278,6 +288,7 @@ def shutdown(name: str = DEFAULT_ENSEMBLE) -> None:
     """
     if not ray.is_initialized():
         return
+    name = or_default(name)
     detach(name)
     plan = records.find_plan(name)
     if plan is None:
@@ -288,8 +299,9 @@ def shutdown(name: str = DEFAULT_ENSEMBLE) -> None:
         logger.warning(text, name, plan.rescued)
 
 
-def status(name: str = DEFAULT_ENSEMBLE) -> EnsembleStatus:
+def status(name: str | None = None) -> EnsembleStatus:
     """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
+    name = or_default(name)
     plan = records.find_plan(name) if ray.is_initialized() else None
     if plan is None:
         attachment_to(name)  # Raises an error that says why there is none.
@@ -297,53 +309,79 @@ def status(name: str = DEFAULT_ENSEMBLE) -> EnsembleStatus:
     return gather_status(plan)
 
 
-def get(name: str, *, ensemble: str = DEFAULT_ENSEMBLE) -> Handle[Any]:
-    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry."""
-    checked_object_name(name)
-    attachment, info = ask(ensemble, Lookup(name))
-    return Handle(ensemble, attachment.plan.ensemble, info)
+@overload
+def get(name: str, *, namespace: str | None = None, ensemble: str | None = None) -> Handle[Any]: ...
 
 
-def list_objects(*, ensemble: str = DEFAULT_ENSEMBLE) -> list[str]:
-    """Return the names of all named objects, in order of creation. Linearizable, safe to retry."""
-    found: list[ObjectInfo] = ask(ensemble, ListObjects())[1]
-    return [info.name for info in found if info.name is not None]
+@overload
+def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str | None = None) -> T: ...
 
 
-def ps(*, ensemble: str = DEFAULT_ENSEMBLE, limit: int = 100) -> Uses:
+def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
+    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
+
+    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to those of its
+    decorator. Raises TypeError if the object is of another class, and lacks methods of this one.
+    """
+    cls = get_origin(cls) or cls
+    if cls is not None and not isinstance(cls, type):
+        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
+    of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
+    name = full_name(name, namespace or of_class.get("namespace"))
+    attachment, info = ask(or_default(ensemble or of_class.get("ensemble")), Lookup(name))
+    if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
+        raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
+    return Handle(attachment.plan.name, attachment.plan.ensemble, info)
+
+
+def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
+    """Return the handle of an object that is given by name or handle."""
+    return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
+
+
+def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
+    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry."""
+    found: list[ObjectInfo] = ask(or_default(ensemble), ListObjects())[1]
+    prefix = name_prefix(namespace)
+    return [info.name.removeprefix(prefix) for info in found if info.name and info.name.startswith(prefix)]
+
+
+def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
     """Return who holds what in the ensemble, since when, and who waits for it: one cheap read over all objects.
 
     Objects with the most waiting calls come first. ``limit`` bounds the objects, and the holders and waiters of each;
     the total numbers are always included. Linearizable, safe to retry.
     """
-    return decode_uses(ask(ensemble, ListUses(_positive(limit)))[1])
+    return decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
 
 
-def session_uses(session: int, *, ensemble: str = DEFAULT_ENSEMBLE, limit: int = 100) -> SessionUses:
+def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
-    return decode_session_uses(ask(ensemble, ListUses(_positive(limit), _positive(session)))[1])
+    return decode_session_uses(ask(or_default(ensemble), ListUses(_positive(limit), _positive(session)))[1])
 
 
-def inspect(name: str, *, ensemble: str = DEFAULT_ENSEMBLE, limit: int = 100) -> ObjectReport:
+def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
     """Return a report on one object: its class, methods, repr and size, who holds it and who waits in it.
 
     Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if there is none.
     Linearizable, safe to retry.
     """
-    return decode_report(ask(ensemble, DescribeObject(checked_object_name(name), _positive(limit)))[1])
+    return decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
 
 
-def kill_session(session: int, *, ensemble: str = DEFAULT_ENSEMBLE, limit: int = 100) -> SessionUses:
+def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """End a session, given by its number in ``ps``, as if its process had died; return what it held and waited for.
 
     What it held is released at once, and granted to those who wait. The process itself goes on: its waiting calls, or
     else its next one, fail with SessionExpired, and the call after that opens a new session. Until then only a fencing
     token keeps it from writing as if it still held a lock. Raises ConfigurationError if there is no such session.
     """
-    return decode_session_uses(ask(ensemble, EndSession(_positive(session), _positive(limit)), readonly=False)[1])
+    return decode_session_uses(
+        ask(or_default(ensemble), EndSession(_positive(session), _positive(limit)), readonly=False)[1]
+    )
 
 
-def lease(seconds: float, *, ensemble: str = DEFAULT_ENSEMBLE) -> contextlib.AbstractContextManager[None]:
+def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
     """Return a context manager within which this process keeps what it holds, though it is silent for ``seconds``.
 
     Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
@@ -351,7 +389,7 @@ def lease(seconds: float, *, ensemble: str = DEFAULT_ENSEMBLE) -> contextlib.Abs
     """
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
-    return attachment_to(ensemble).client.lease(seconds)
+    return attachment_to(or_default(ensemble)).client.lease(seconds)
 
 
 def _positive(number: Any) -> int:
@@ -360,16 +398,18 @@ def _positive(number: Any) -> int:
     return number
 
 
-def delete(target: str | Handle[Any], *, ensemble: str = DEFAULT_ENSEMBLE) -> None:
+def delete(target: str | Handle[Any] | Typed, *, namespace: str | None = None, ensemble: str | None = None) -> None:
     """Delete an object, given by name or handle. Waiting and later calls to it fail with NoSuchObject.
 
     Raises NoSuchObject if there is none.
     """
-    handle = target if isinstance(target, Handle) else get(target, ensemble=ensemble)
+    handle = handle_of(target, ensemble, namespace)
     handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1]))
 
 
-def resume(target: str | Handle[Any], *, discard_calls: bool = False, ensemble: str = DEFAULT_ENSEMBLE) -> Handle[Any]:
+def resume(
+    target: str | Handle[Any] | Typed, *, discard_calls: bool = False, ensemble: str | None = None
+) -> Handle[Any]:
     """End the quarantine of an object, given by name or handle, and of those that share state with it.
 
     It continues with the same code from its last good state: the one before the call at fault, or, after a divergence,
@@ -380,7 +420,7 @@ def resume(target: str | Handle[Any], *, discard_calls: bool = False, ensemble: 
 
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
-    handle = target if isinstance(target, Handle) else get(target, ensemble=ensemble)
+    handle = handle_of(target, ensemble)
     client, object_id = handle.concoord_attachment().client, handle.concoord_reference()[1]
     if discard_calls and (count := client.call(DiscardCalls(object_id))):
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
@@ -398,7 +438,7 @@ class _RecoveredState(NamedTuple):
     file: Rescued | None = None
 
 
-def backup(path: str | Path, name: str = DEFAULT_ENSEMBLE, *, timeout_s: float = 120.0) -> int:
+def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.0) -> int:
     """Write the state of the whole ensemble to a file on this process's machine, while calls go on.
 
     It includes everything that was acknowledged before this call. Return the first slot of the log that is not in it.
@@ -407,7 +447,7 @@ def backup(path: str | Path, name: str = DEFAULT_ENSEMBLE, *, timeout_s: float =
     Raises ConfigurationError, at once, if ``path`` cannot be written; QuorumLost if there is no leader; SnapshotFailed
     if the state contains something that cannot be pickled; CallTimeout if no replica returns its state in time.
     """
-    target = checked_target(path)
+    target, name = checked_target(path), or_default(name)
     until_s = time.monotonic() + timeout_s
     attachment_to(name).client.call(ListObjects(), readonly=True)  # Fixes what the backup must include.
     found = status(name)
@@ -426,7 +466,7 @@ def backup(path: str | Path, name: str = DEFAULT_ENSEMBLE, *, timeout_s: float =
 
 
 def recover(
-    name: str = DEFAULT_ENSEMBLE, *, source: str | Path | None = None, timeout_s: float = 120.0, **settings: Any
+    name: str | None = None, *, source: str | Path | None = None, timeout_s: float = 120.0, **settings: Any
 ) -> Ensemble:
     """Start the ensemble again from what is left, after a majority of the acceptors was lost for good. Never automatic.
 
@@ -444,7 +484,7 @@ def recover(
     After an interruption, by ``timeout_s`` or the death of this process, call it again. Without a ``source`` the state
     is kept in a file meanwhile; errors name it, and a call on the same machine finds it.
     """
-    check_name(name)
+    check_name(name := or_default(name))
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
@@ -478,13 +518,8 @@ def recover(
         raise ConfigurationError(f"{error} {said}") from error
     if rescued is not None:
         _discard(rescued)
-    logger.warning(
-        "%r was recovered from %s, as it was at slot %d: whatever was acknowledged after that is lost%s.",
-        name,
-        last.origin,
-        head.next_slot,
-        undone,
-    )
+    text = "%r was recovered from %s, as it was at slot %d: whatever was acknowledged after that is lost%s."
+    logger.warning(text, name, last.origin, head.next_slot, undone)
     return Ensemble(plan)
 
 
@@ -628,6 +663,36 @@ def _state_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: floa
         f"No replica of {plan.name!r} gave its state in time. Try again with a larger timeout_s; concoord.recover() "
         f"also takes a backup's file as source=. {'; '.join(refusals)}"
     )
+
+
+def or_default(name: str | None = None) -> str:
+    """Return the name of an ensemble; for None, of the default one."""
+    if name is not None:
+        return name
+    of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
+    return of_job or os.environ.get(variable_of("ensemble")) or "default"
+
+
+def _find_job_default() -> str | None:
+    """Return the default that the pytest fixtures have given this job. It changes from test to test."""
+    return records.find_job_default(ray.get_runtime_context().get_job_id())
+
+
+@functools.cache
+def _may_be_in_test() -> bool:
+    return "PYTEST_VERSION" in os.environ or _find_job_default() is not None
+
+
+def name_prefix(namespace: Any) -> str:
+    """Return what the full names of a namespace's objects begin with. Raises ConfigurationError."""
+    if namespace is not None and (not isinstance(namespace, str) or not namespace or "/" in namespace):
+        raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
+    return "" if namespace is None else checked_object_name(f"{namespace}/")
+
+
+def full_name(name: Any, namespace: Any) -> str:
+    """Return the name by which the ensemble knows an object. Raises ConfigurationError."""
+    return name_prefix(namespace) + checked_object_name(name)
 
 
 def check_name(name: Any) -> None:

@@ -81,6 +81,10 @@ class CallTimeout(ConcoordError, TimeoutError):
     """
 
 
+class HistoryLost(ConcoordError):
+    """The changes that a watch needs next are not kept. Start a new watch, and read the object again."""
+
+
 class Unauthorized(ConcoordError):
     """A peer could not prove that it knows the ensemble's secret."""
 

@@ -12,7 +12,7 @@ import functools
 import threading
 from collections.abc import Container, Coroutine, Generator, Mapping
 from inspect import Signature
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
 
 import ray
 
@@ -25,11 +25,15 @@ from concoord_ray.cluster.attachment import Attachment, attachment_to, attachmen
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.rsm.classes import pin
 from concoord_ray.rsm.codec import Placeholder, Reference, encode_arguments
 from concoord_ray.rsm.command import Call, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.rsm.context import IN_TASK
 from concoord_ray.rsm.methods import OPERATORS, method_help, no_method, signature_of
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -55,7 +59,7 @@ class _Doc:
 class Method(Generic[P, R]):
     """One method of one object. Calling it blocks until the reply has arrived.
 
-    ``P`` and ``R`` are its parameters and result, known for the objects that come with the package. ``help`` and
+    ``P`` and ``R`` are its parameters and result, known for shipped objects and with ``@method``. ``help`` and
     ``inspect.signature`` describe the method of the object's class, also in processes without that class.
     """
 
@@ -82,7 +86,7 @@ class Method(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
 
-    def __get__(self, instance: object, owner: type | None = None) -> Method[P, R]:
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
         """Return this method. Only there so that ``help`` recognizes it as a method."""
         return self
 
@@ -103,7 +107,7 @@ class Method(Generic[P, R]):
         """Refuse: an attribute of a local object may be a method here, which would always be true."""
         raise TypeError(f"{self!r} is a method: call it to get its value")
 
-    def options(self, *, timeout: float | None = None) -> Method[P, R]:
+    def options(self, *, timeout: float | None = None, **of_ray: Any) -> Method[P, R]:
         """Return this method with a limit, in seconds, on the time to the reply. After it the call is cancelled.
 
         When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
@@ -115,9 +119,16 @@ class Method(Generic[P, R]):
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a call that waits, and has no
         effect on one that only takes long.
 
-        Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit.
+        Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit. Ray's own
+        options are accepted, or refused with what to write instead (ConfigurationError).
         """
+        if of_ray:
+            check_options(f"{self._name}.options()", of_ray, ("name", "timeout"))
         return type(self)(self._handle, self._name, self._flags, checked_timeout(timeout), self._owner)
+
+    def bind(self, *_: Any, **__: Any) -> NoReturn:
+        """Refuse: the nodes of Ray's graphs are tasks and actors."""
+        raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
 
     def of_caller(self) -> Method[P, R]:
         """Return this method with the current thread or task as the owner of its calls, whichever makes them."""
@@ -151,6 +162,15 @@ class Method(Generic[P, R]):
             command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags
         )
         return result
+
+    @overload
+    def remote(self, *args: P.args, **kwargs: P.kwargs) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, first: Any, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
 
     def remote(self, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]:
         """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
@@ -218,8 +238,19 @@ class _GivingBack(Method[P, R]):
                 client.cancel(call)
 
 
+class _Iter(Method[..., Any]):
+    """``__iter__``, whose result is None if the object is an iterator, and has returned itself."""
+
+    __slots__ = ()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().__call__(*args, **kwargs)
+        return self._handle if result is None else result
+
+
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
-    return (_GivingBack if flags & MethodFlag.GIVES_BACK else Method)(handle, name, flags)
+    kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
+    return kind(handle, name, flags)
 
 
 class Handle(ObjectManager, Reference, Generic[T]):
@@ -229,10 +260,12 @@ class Handle(ObjectManager, Reference, Generic[T]):
     handle itself is always true.
     """
 
-    def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
-        """Create a handle whose class has the object's operators."""
-        operators = _OPERATORS.intersection(info.methods)
-        return super().__new__(_with_operators(operators) if operators else cls)
+    if not TYPE_CHECKING:  # To type checkers the shipped classes are handles with constructors of their own.
+
+        def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
+            """Create a handle whose class has the object's operators."""
+            operators = _OPERATORS.intersection(info.methods)
+            return super().__new__(_with_operators(operators) if operators else cls)
 
     def __init__(self, ensemble_name: str, ensemble: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> None:
         self._ensemble_name = ensemble_name
@@ -278,6 +311,9 @@ class Handle(ObjectManager, Reference, Generic[T]):
             except (ConfigurationError, NoSuchObject) as error:
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
+        if flags is None and name.startswith("_"):
+            instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
+            raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
         if flags is None:
             raise no_method(self._info, name)
         handle = self.__copy__()  # A method that refers to this handle would make a cycle, which is collected late.
@@ -395,12 +431,8 @@ _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
     """Return a handle class with these operators, since Python looks them up on the class."""
 
-    def make(name: str) -> Any:
-        def call(handle: Handle[Any], *args: Any, **kwargs: Any) -> Any:
-            result = handle.__getattr__(name)(*args, **kwargs)
-            return handle if name == "__iter__" and result is None else result  # An iterator returns itself.
-
-        return call
+    def make(name: str) -> property:
+        return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
 
     return type(Handle.__name__, (Handle,), {"__bool__": lambda _: True, **{name: make(name) for name in operators}})
 

@@ -163,7 +163,7 @@ def cluster_address(address: str) -> str:
 def draining_nodes() -> set[str]:
     """Return the ids of the nodes that Ray drains: after SIGTERM, ``ray drain-node``, or a notice of preemption.
 
-    Without it: none. Members leave a node in advance only after ``concoord drain``.
+    Without it: none. Members leave a node in advance only after ``concoord drain``, and no gateway starts there.
     """
     draining = _find("ray._private.state", "state.get_draining_nodes")
     return set() if draining is None else set(draining())
@@ -276,6 +276,8 @@ class OwnRefs:
         self._is_closed = False
         #: One item for each thread that is using Ray's core.
         self._in_use: set[object] = set()
+        #: The refs without a value. Dropping a ref uses the core too, so only ``resolve`` does that.
+        self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
@@ -298,24 +300,24 @@ class OwnRefs:
             key = ray.ObjectRef.from_random().binary()
             made: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
             self._register(key, ray.ObjectRef.nil(), self._address, b"")
+            self._unresolved[key] = made
             return made
         finally:
             self._in_use.discard(use)
 
-    def resolve(self, ref: ray.ObjectRef[Any], value: Any) -> None:
-        """Set the value of a ref, once; a RayTaskError is raised where the ref is read.
+    def resolve(self, key: bytes, value: Any) -> None:
+        """Set the value of the ref with this ``binary()``, once; a RayTaskError is raised where the ref is read.
 
         No effect after ``ray.shutdown``.
         """
-        found = self._context.serialize(value)
-        answer = self._make_answer()
-        answer.object.data = value if type(value) is bytes else found.to_bytes()
-        answer.object.metadata = found.metadata
-        key = ref.binary()
         try:
             self._in_use.add(key)
             if not self._is_closed:
+                found, answer = self._context.serialize(value), self._make_answer()
+                answer.object.data = value if type(value) is bytes else found.to_bytes()
+                answer.object.metadata = found.metadata
                 self._register(key, ray.ObjectRef.nil(), self._address, answer.SerializeToString())
+                del self._unresolved[key]
         finally:
             self._in_use.discard(key)
 
@@ -328,7 +330,7 @@ def own_refs() -> OwnRefs | None:
     try:
         refs = OwnRefs()
         trial = refs.new()
-        refs.resolve(trial, _TRIAL_S)
+        refs.resolve(trial.binary(), _TRIAL_S)
         is_right = trial.future().result(_TRIAL_S) == _TRIAL_S
     except Exception as error:  # On this Ray the names may mean something else.
         logger.info("all ObjectRefs come from the gateway: %r", error)

@@ -1,38 +1,73 @@
 """Make the package's own objects replicated, with handle types for type checkers.
 
-At run time every handle is a plain ``Handle``; a new method needs a line here only for its types.
+To these a shipped class is also the type of its handles, as in ``typed``. At run time every handle is a plain
+``Handle``; a new method needs a line here only for its types.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from concoord_ray import objects
 from concoord_ray.client.blocks import ContextManager, Taking
-from concoord_ray.decorator import ReplicatedClass, replicated
-from concoord_ray.ensemble import DEFAULT_ENSEMBLE
+from concoord_ray.decorator import Options, ReplicatedClass, replicated
 from concoord_ray.handle import Handle, Method
 from concoord_ray.objects import subclasses
+from concoord_ray.typed import Typed
 
 P = ParamSpec("P")
 R = TypeVar("R")
-H = TypeVar("H", bound=Handle[Any])
 
 
 if TYPE_CHECKING:
+    import typing_extensions
+    from typing_extensions import Self, Unpack
+
+    K = typing_extensions.TypeVar("K", default=Any)
+    V = typing_extensions.TypeVar("V", default=Any)
 
     def _method(of: Callable[Concatenate[Any, P], R]) -> Method[P, R]: ...
 
-    class CounterHandle(Handle[objects.Counter]):
-        """A handle of a ``Counter``."""
+    # Containers declare their methods in ``__init__``: pyright fills in type arguments only for instance attributes.
+    def _bound(of: Callable[P, R]) -> Method[P, R]: ...
+
+    class NoSuchMethod:
+        """The type of a misspelled method."""
+
+    class _Shipped(Handle[Any], Typed):
+        def __getattr__(self, name: str) -> NoSuchMethod: ...  # type: ignore[override]
+
+    class _Container(_Shipped):
+        """With the signatures of ``Typed``, mypy would not default to ``Any`` for ``Queue.remote()``."""
+
+        @classmethod
+        def remote(cls, /, *args: Any, **kwargs: Any) -> Self: ...
+
+        @classmethod
+        async def aio(cls, /, *args: Any, **kwargs: Any) -> Self: ...
+
+        @classmethod
+        def options(cls, /, **options: Unpack[Options]) -> ReplicatedClass[..., Self]: ...  # type: ignore[override]
+
+    class _Get(Method[..., V | None], Generic[K, V]):
+        @overload
+        def __call__(self, key: K, default: None = None) -> V | None: ...
+
+        @overload
+        def __call__(self, key: K, default: V) -> V: ...
+
+        def __call__(self, key: K, default: Any = None) -> Any: ...
+
+    class Counter(_Shipped):
+        def __init__(self, value: int = 0) -> None: ...
 
         increment = _method(objects.Counter.increment)
         decrement = _method(objects.Counter.decrement)
         getvalue = _method(objects.Counter.getvalue)
 
-    class LockHandle(Handle[objects.Lock]):
-        """A handle of a ``Lock`` or an ``RLock``."""
+    class Lock(_Shipped):
+        def __init__(self) -> None: ...
 
         acquire = _method(objects.Lock.acquire)
         acquire_fenced = _method(objects.Lock.acquire_fenced)
@@ -49,8 +84,8 @@ if TYPE_CHECKING:
 
         async def __aenter__(self) -> int: ...
 
-    class SemaphoreHandle(Handle[objects.Semaphore]):
-        """A handle of a ``Semaphore`` or a ``BoundedSemaphore``."""
+    class Semaphore(_Shipped):
+        def __init__(self, value: int = 1, holders_only: bool = False) -> None: ...
 
         acquire = _method(objects.Semaphore.acquire)
         release = _method(objects.Semaphore.release)
@@ -65,8 +100,8 @@ if TYPE_CHECKING:
 
         async def __aenter__(self) -> bool: ...
 
-    class ConditionHandle(Handle[objects.Condition]):
-        """A handle of a ``Condition``."""
+    class Condition(_Shipped):
+        def __init__(self, lock: Any = None) -> None: ...
 
         acquire = _method(objects.Condition.acquire)
         release = _method(objects.Condition.release)
@@ -82,8 +117,8 @@ if TYPE_CHECKING:
 
         async def __aenter__(self) -> bool: ...
 
-    class BarrierHandle(Handle[objects.Barrier]):
-        """A handle of a ``Barrier``."""
+    class Barrier(_Shipped):
+        def __init__(self, parties: int, timeout: float | None = None) -> None: ...
 
         wait = _method(objects.Barrier.wait)
         reset = _method(objects.Barrier.reset)
@@ -93,8 +128,8 @@ if TYPE_CHECKING:
         broken = _method(objects.Barrier.broken)
         inspect = _method(objects.Barrier.inspect)
 
-    class EventHandle(Handle[objects.Event]):
-        """A handle of an ``Event``."""
+    class Event(_Shipped):
+        def __init__(self) -> None: ...
 
         is_set = _method(objects.Event.is_set)
         set = _method(objects.Event.set)
@@ -102,8 +137,8 @@ if TYPE_CHECKING:
         wait = _method(objects.Event.wait)
         inspect = _method(objects.Event.inspect)
 
-    class RWLockHandle(Handle[objects.RWLock]):
-        """A handle of an ``RWLock``."""
+    class RWLock(_Shipped):
+        def __init__(self) -> None: ...
 
         acquire_read = _method(objects.RWLock.acquire_read)
         release_read = _method(objects.RWLock.release_read)
@@ -113,8 +148,8 @@ if TYPE_CHECKING:
         release_write = _method(objects.RWLock.release_write)
         inspect = _method(objects.RWLock.inspect)
 
-    class CountDownLatchHandle(Handle[objects.CountDownLatch]):
-        """A handle of a ``CountDownLatch``."""
+    class CountDownLatch(_Shipped):
+        def __init__(self, count: int) -> None: ...
 
         count_down = _method(objects.CountDownLatch.count_down)
         try_set_count = _method(objects.CountDownLatch.try_set_count)
@@ -122,25 +157,25 @@ if TYPE_CHECKING:
         count = _method(objects.CountDownLatch.count)
         inspect = _method(objects.CountDownLatch.inspect)
 
-    class QueueHandle(Handle[objects.Queue]):
-        """A handle of a ``Queue``, ``LifoQueue`` or ``PriorityQueue``."""
+    class Queue(_Container, Generic[V]):
+        def __init__(self, maxsize: int = 0, redeliver: bool = False) -> None:
+            local = objects.Queue[V]()
+            self.put = _bound(local.put)
+            self.put_many = _bound(local.put_many)
+            self.get = _bound(local.get)
+            self.get_many = _bound(local.get_many)
+            self.put_nowait = _bound(local.put_nowait)
+            self.get_nowait = _bound(local.get_nowait)
+            self.task_done = _bound(local.task_done)
+            self.join = _bound(local.join)
+            self.shutdown = _bound(local.shutdown)
+            self.qsize = _bound(local.qsize)
+            self.empty = _bound(local.empty)
+            self.full = _bound(local.full)
+            self.inspect = _bound(local.inspect)
 
-        put = _method(objects.Queue.put)
-        put_many = _method(objects.Queue.put_many)
-        get = _method(objects.Queue.get)
-        get_many = _method(objects.Queue.get_many)
-        put_nowait = _method(objects.Queue.put_nowait)
-        get_nowait = _method(objects.Queue.get_nowait)
-        task_done = _method(objects.Queue.task_done)
-        join = _method(objects.Queue.join)
-        shutdown = _method(objects.Queue.shutdown)
-        qsize = _method(objects.Queue.qsize)
-        empty = _method(objects.Queue.empty)
-        full = _method(objects.Queue.full)
-        inspect = _method(objects.Queue.inspect)
-
-    class ElectionHandle(Handle[objects.Election]):
-        """A handle of an ``Election``."""
+    class Election(_Shipped):
+        def __init__(self) -> None: ...
 
         campaign = _method(objects.Election.campaign)
         leading = _method(objects.Election.leading)
@@ -149,19 +184,23 @@ if TYPE_CHECKING:
         leader = _method(objects.Election.leader)
         candidates = _method(objects.Election.candidates)
 
-    class AtomicReferenceHandle(Handle[objects.AtomicReference]):
-        """A handle of an ``AtomicReference``."""
+    class AtomicReference(_Container, Generic[V]):
+        def __init__(self, value: V | None = None) -> None:
+            local = objects.AtomicReference[V]()
+            self.get = _bound(local.get)
+            self.set = _bound(local.set)
+            self.get_and_set = _bound(local.get_and_set)
+            self.compare_and_set = _bound(local.compare_and_set)
+            self.alter_and_get = _bound(local.alter_and_get)
+            self.get_and_alter = _bound(local.get_and_alter)
+            self.apply = _bound(local.apply)
+            self.watch = _bound(local.watch)
+            self.changes = _bound(local.changes)
+            self.version = _bound(local.version)
+            self.keep_history = _bound(local.keep_history)
 
-        get = _method(objects.AtomicReference.get)
-        set = _method(objects.AtomicReference.set)
-        get_and_set = _method(objects.AtomicReference.get_and_set)
-        compare_and_set = _method(objects.AtomicReference.compare_and_set)
-        alter_and_get = _method(objects.AtomicReference.alter_and_get)
-        get_and_alter = _method(objects.AtomicReference.get_and_alter)
-        apply = _method(objects.AtomicReference.apply)
-
-    class AtomicLongHandle(AtomicReferenceHandle):
-        """A handle of an ``AtomicLong``."""
+    class AtomicLong(AtomicReference[int]):
+        def __init__(self, value: int = 0) -> None: ...
 
         add_and_get = _method(objects.AtomicLong.add_and_get)
         get_and_add = _method(objects.AtomicLong.get_and_add)
@@ -170,43 +209,53 @@ if TYPE_CHECKING:
         get_and_increment = _method(objects.AtomicLong.get_and_increment)
         get_and_decrement = _method(objects.AtomicLong.get_and_decrement)
 
-    class MapHandle(Handle[objects.Map]):
-        """A handle of a ``Map``."""
+    class Map(_Container, Generic[K, V]):
+        def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None) -> None:
+            local = objects.Map[K, V]()
+            self.get: _Get[K, V]
+            self.contains = _bound(local.contains)
+            self.size = _bound(local.size)
+            self.keys = _bound(local.keys)
+            self.values = _bound(local.values)
+            self.items = _bound(local.items)
+            self.set = _bound(local.set)
+            self.update = _bound(local.update)
+            self.put = _bound(local.put)
+            self.put_if_absent = _bound(local.put_if_absent)
+            self.setdefault = _bound(local.setdefault)
+            self.replace = _bound(local.replace)
+            self.replace_if_same = _bound(local.replace_if_same)
+            self.set_ttl = _bound(local.set_ttl)
+            self.pop = _bound(local.pop)
+            self.clear = _bound(local.clear)
+            self.watch = _bound(local.watch)
+            self.changes = _bound(local.changes)
+            self.version = _bound(local.version)
+            self.keep_history = _bound(local.keep_history)
+            self.contains_key = _bound(local.contains_key)
+            self.contains_value = _bound(local.contains_value)
+            self.is_empty = _bound(local.is_empty)
+            self.key_set = _bound(local.key_set)
+            self.entry_set = _bound(local.entry_set)
+            self.get_all = _bound(local.get_all)
+            self.put_all = _bound(local.put_all)
+            self.remove = _bound(local.remove)
+            self.remove_if_same = _bound(local.remove_if_same)
 
-        get = _method(objects.Map.get)
-        contains = _method(objects.Map.contains)
-        size = _method(objects.Map.size)
-        keys = _method(objects.Map.keys)
-        values = _method(objects.Map.values)
-        items = _method(objects.Map.items)
-        set = _method(objects.Map.set)
-        update = _method(objects.Map.update)
-        put = _method(objects.Map.put)
-        put_if_absent = _method(objects.Map.put_if_absent)
-        setdefault = _method(objects.Map.setdefault)
-        replace = _method(objects.Map.replace)
-        replace_if_same = _method(objects.Map.replace_if_same)
-        set_ttl = _method(objects.Map.set_ttl)
-        pop = _method(objects.Map.pop)
-        clear = _method(objects.Map.clear)
-        contains_key = _method(objects.Map.contains_key)
-        contains_value = _method(objects.Map.contains_value)
-        is_empty = _method(objects.Map.is_empty)
-        key_set = _method(objects.Map.key_set)
-        entry_set = _method(objects.Map.entry_set)
-        get_all = _method(objects.Map.get_all)
-        put_all = _method(objects.Map.put_all)
-        remove = _method(objects.Map.remove)
-        remove_if_same = _method(objects.Map.remove_if_same)
-        __contains__ = _method(objects.Map.__contains__)
-        __delitem__ = _method(objects.Map.__delitem__)
-        __getitem__ = _method(objects.Map.__getitem__)
-        __iter__ = _method(objects.Map.__iter__)
-        __len__ = _method(objects.Map.__len__)
-        __setitem__ = _method(objects.Map.__setitem__)
+        def __contains__(self, key: K) -> bool: ...
 
-    class BankHandle(Handle[objects.Bank]):
-        """A handle of a ``Bank``."""
+        def __delitem__(self, key: K) -> None: ...
+
+        def __getitem__(self, key: K) -> V: ...
+
+        def __iter__(self) -> Iterator[K]: ...
+
+        def __len__(self) -> int: ...
+
+        def __setitem__(self, key: K, value: V) -> None: ...
+
+    class Bank(_Shipped):
+        def __init__(self) -> None: ...
 
         open = _method(objects.Bank.open)
         close = _method(objects.Bank.close)
@@ -214,8 +263,8 @@ if TYPE_CHECKING:
         debit = _method(objects.Bank.debit)
         balance = _method(objects.Bank.balance)
 
-    class BinaryTreeHandle(Handle[objects.BinaryTree]):
-        """A handle of a ``BinaryTree``."""
+    class BinaryTree(_Shipped):
+        def __init__(self) -> None: ...
 
         insert = _method(objects.BinaryTree.insert)
         add_node = _method(objects.BinaryTree.add_node)
@@ -226,31 +275,31 @@ if TYPE_CHECKING:
         get_depth = _method(objects.BinaryTree.get_depth)
         get_size = _method(objects.BinaryTree.get_size)
 
-    class JobManagerHandle(Handle[objects.JobManager]):
-        """A handle of a ``JobManager``."""
+    class JobManager(_Shipped):
+        def __init__(self) -> None: ...
 
         schedule = _method(objects.JobManager.schedule)
         deschedule = _method(objects.JobManager.deschedule)
         update = _method(objects.JobManager.update)
         list_jobs = _method(objects.JobManager.list_jobs)
 
-    class LogHandle(Handle[objects.Log]):
-        """A handle of a ``Log``."""
+    class Log(_Container, Generic[V]):
+        def __init__(self) -> None:
+            local = objects.Log[V]()
+            self.write = _bound(local.write)
+            self.append = _bound(local.append)
+            self.read = _bound(local.read)
+            self.get_entries = _bound(local.get_entries)
 
-        write = _method(objects.Log.write)
-        append = _method(objects.Log.append)
-        read = _method(objects.Log.read)
-        get_entries = _method(objects.Log.get_entries)
-
-    class MembershipHandle(Handle[objects.Membership]):
-        """A handle of a ``Membership``."""
+    class Membership(_Shipped):
+        def __init__(self) -> None: ...
 
         add = _method(objects.Membership.add)
         remove = _method(objects.Membership.remove)
         get_members = _method(objects.Membership.get_members)
 
-    class MeshMembershipHandle(Handle[objects.MeshMembership]):
-        """A handle of a ``MeshMembership``."""
+    class MeshMembership(_Shipped):
+        def __init__(self) -> None: ...
 
         add_group = _method(objects.MeshMembership.add_group)
         remove_group = _method(objects.MeshMembership.remove_group)
@@ -262,8 +311,8 @@ if TYPE_CHECKING:
         notify_failure = _method(objects.MeshMembership.notify_failure)
         wait = _method(objects.MeshMembership.wait)
 
-    class NameserverCoordHandle(Handle[objects.NameserverCoord]):
-        """A handle of a ``NameserverCoord``."""
+    class NameserverCoord(_Shipped):
+        def __init__(self, domain: str = "") -> None: ...
 
         addnodetosubdomain = _method(objects.NameserverCoord.addnodetosubdomain)
         delnodefromsubdomain = _method(objects.NameserverCoord.delnodefromsubdomain)
@@ -273,73 +322,58 @@ if TYPE_CHECKING:
         getsubdomains = _method(objects.NameserverCoord.getsubdomains)
         getdomains = _method(objects.NameserverCoord.getdomains)
 
-    class PingerHandle(Handle[objects.Pinger]):
-        """A handle of a ``Pinger``."""
+    class Pinger(_Shipped):
+        def __init__(self) -> None: ...
 
         add = _method(objects.Pinger.add)
         remove = _method(objects.Pinger.remove)
         get_members = _method(objects.Pinger.get_members)
         wait = _method(objects.Pinger.wait)
 
-    class StackHandle(Handle[objects.Stack]):
-        """A handle of a ``Stack``."""
+    class Stack(_Container, Generic[V]):
+        def __init__(self) -> None:
+            local = objects.Stack[V]()
+            self.append = _bound(local.append)
+            self.pop = _bound(local.pop)
+            self.get_size = _bound(local.get_size)
+            self.get_stack = _bound(local.get_stack)
 
-        append = _method(objects.Stack.append)
-        pop = _method(objects.Stack.pop)
-        get_size = _method(objects.Stack.get_size)
-        get_stack = _method(objects.Stack.get_stack)
+    class Set(_Container, Generic[K]):
+        def __init__(self, members: Iterable[K] = (), ttl: float | None = None) -> None:
+            local = objects.Set[K]()
+            self.add = _bound(local.add)
+            self.update = _bound(local.update)
+            self.remove = _bound(local.remove)
+            self.discard = _bound(local.discard)
+            self.contains = _bound(local.contains)
+            self.members = _bound(local.members)
+            self.size = _bound(local.size)
+            self.clear = _bound(local.clear)
 
-    class SetHandle(Handle[objects.Set]):
-        """A handle of a ``Set``."""
+        def __contains__(self, member: K) -> bool: ...
 
-        add = _method(objects.Set.add)
-        update = _method(objects.Set.update)
-        remove = _method(objects.Set.remove)
-        discard = _method(objects.Set.discard)
-        contains = _method(objects.Set.contains)
-        members = _method(objects.Set.members)
-        size = _method(objects.Set.size)
-        clear = _method(objects.Set.clear)
-        __contains__ = _method(objects.Set.__contains__)
-        __iter__ = _method(objects.Set.__iter__)
-        __len__ = _method(objects.Set.__len__)
+        def __iter__(self) -> Iterator[K]: ...
+
+        def __len__(self) -> int: ...
+
+    class RateLimiter(_Shipped):
+        def __init__(self, rate: float, burst: int = 1) -> None: ...
+
+        acquire = _method(objects.RateLimiter.acquire)
+        inspect = _method(objects.RateLimiter.inspect)
+
+    class RLock(Lock): ...
+
+    class BoundedSemaphore(Semaphore): ...
+
+    class LifoQueue(Queue[V]): ...
+
+    class PriorityQueue(Queue[V]): ...
 
 else:
-    globals().update({f"{name}Handle": Handle for name in objects.__all__})
+    globals().update({name: replicated(getattr(subclasses, name)) for name in objects.__all__ if name != "Dict"})
 
-
-def _replicate(cls: Callable[P, Any], handle: type[H]) -> ReplicatedClass[P, H]:
-    """Return the replicated subclass of a class in ``objects``."""
-    return cast("ReplicatedClass[P, H]", replicated(getattr(subclasses, cls.__name__)))
-
-
-AtomicLong = _replicate(objects.AtomicLong, AtomicLongHandle)
-AtomicReference = _replicate(objects.AtomicReference, AtomicReferenceHandle)
-Bank = _replicate(objects.Bank, BankHandle)
-Barrier = _replicate(objects.Barrier, BarrierHandle)
-BinaryTree = _replicate(objects.BinaryTree, BinaryTreeHandle)
-BoundedSemaphore = _replicate(objects.BoundedSemaphore, SemaphoreHandle)
-Condition = _replicate(objects.Condition, ConditionHandle)
-CountDownLatch = _replicate(objects.CountDownLatch, CountDownLatchHandle)
-Counter = _replicate(objects.Counter, CounterHandle)
-Election = _replicate(objects.Election, ElectionHandle)
-Event = _replicate(objects.Event, EventHandle)
-JobManager = _replicate(objects.JobManager, JobManagerHandle)
-LifoQueue = _replicate(objects.LifoQueue, QueueHandle)
-Lock = _replicate(objects.Lock, LockHandle)
-Log = _replicate(objects.Log, LogHandle)
-Map = Dict = _replicate(objects.Map, MapHandle)
-Membership = _replicate(objects.Membership, MembershipHandle)
-MeshMembership = _replicate(objects.MeshMembership, MeshMembershipHandle)
-NameserverCoord = _replicate(objects.NameserverCoord, NameserverCoordHandle)
-Pinger = _replicate(objects.Pinger, PingerHandle)
-PriorityQueue = _replicate(objects.PriorityQueue, QueueHandle)
-Queue = _replicate(objects.Queue, QueueHandle)
-RLock = _replicate(objects.RLock, LockHandle)
-RWLock = _replicate(objects.RWLock, RWLockHandle)
-Semaphore = _replicate(objects.Semaphore, SemaphoreHandle)
-Set = _replicate(objects.Set, SetHandle)
-Stack = _replicate(objects.Stack, StackHandle)
+Dict = Map
 
 
 class _Given(Generic[R]):
@@ -376,7 +410,7 @@ class MultiLock(ContextManager):
     Methods are called like those of a handle: ``acquire()``, ``await acquire.aio()``, ``acquire.remote()``.
     """
 
-    def __init__(self, locks: Iterable[Handle[Any] | str], *, ensemble: str = DEFAULT_ENSEMBLE) -> None:
+    def __init__(self, locks: Iterable[Handle[Any] | str], *, ensemble: str | None = None) -> None:
         super().__init__()
         if isinstance(locks, str):
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")

@@ -159,7 +159,9 @@ def local_ensemble(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> Iterator
     """Run an ensemble to which all handles of this process belong."""
     monkeypatch.setattr(leader_client, "_TICK_INTERVAL_S", 0.002)
     ensemble = LocalEnsemble(**settings)
-    attachment = SimpleNamespace(client=ensemble.client, plan=SimpleNamespace(ensemble=ensemble.client.boot.ensemble))
+    attachment = SimpleNamespace(
+        client=ensemble.client, plan=SimpleNamespace(name="here", ensemble=ensemble.client.boot.ensemble)
+    )
     monkeypatch.setattr("concoord_ray.handle.attachment_to", lambda *_: attachment)
     try:
         yield ensemble

@@ -584,9 +584,6 @@ class Bank(Base):
     async def coroutine(self) -> None:
         return None
 
-    async def stream(self) -> AsyncIterator[int]:
-        yield 1
-
 
 def test_all_code_that_a_method_reaches_is_read() -> None:
     told: dict[str, list[str]] = {}
@@ -595,7 +592,6 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
     assert told == {
         "Bank.__init__": ["os.getpid()"],
         "Bank.begun": ["time.monotonic()"],
-        "Bank.coroutine": ["async def coroutine"],
         "Bank.fixed": ["os.urandom()"],
         "Bank.guarded": ["time.monotonic()"],
         "Bank.inherited": ["time.time()"],
@@ -603,7 +599,6 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
         "Bank.now": ["time.time_ns()"],
         "Bank.of_class": ["os.getcwd()"],
         "Bank.share": ["Bank.count = ..."],
-        "Bank.stream": ["async def stream"],
         "Bank.use_attribute": ["time.time()"],
         "Bank.use_super": ["time.time()"],
     }

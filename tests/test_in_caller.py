@@ -138,6 +138,6 @@ def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
 
 def test_methods_that_run_in_the_caller_need_a_handle() -> None:
     found = {name for cls in (Election, Lock, RWLock, Semaphore) for name in vars(cls) if name in IN_CALLER}
-    assert found | {"wait_for"} == set(IN_CALLER)
+    assert found | {"wait_for", "watch"} == set(IN_CALLER)
     with pytest.raises(OnlyByHandle):
         RWLock().read()

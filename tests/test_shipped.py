@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
 from typing import Any
 
@@ -21,20 +22,16 @@ TREE = ast.parse(inspect.getsource(shipped))
 def typed_methods(handle: str) -> set[str]:
     """Return the method names of a class of handles that only type checkers see, with those of its bases."""
     (cls,) = [node for node in ast.walk(TREE) if isinstance(node, ast.ClassDef) and node.name == handle]
-    own = {target.id for node in cls.body if isinstance(node, ast.Assign) for target in node.targets
-           if isinstance(target, ast.Name)}  # fmt: skip
-    bases = [base.id for base in cls.bases if isinstance(base, ast.Name)]
-    return own.union(*map(typed_methods, bases))
+    declared = re.findall(r"^ +(?:self\.|def )?(\w+)(?: = _|: _|\(self)", ast.unparse(cls), re.MULTILINE)
+    own = set(declared) - {"__init__", "__enter__"}
+    bases = {ast.unparse(base).partition("[")[0] for base in cls.bases}
+    return own.union(*map(typed_methods, bases.intersection(objects.__all__)))
 
 
 @pytest.mark.parametrize("name", objects.__all__)
 def test_a_typed_handle_has_the_methods_of_its_class(name: str) -> None:
-    (call,) = [
-        node.value
-        for node in TREE.body
-        if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call) and name in map(ast.unparse, node.targets)
-    ]
-    assert typed_methods(ast.unparse(call.args[1])) == set(method_flags(getattr(objects, name)))
+    cls = getattr(objects, name)
+    assert typed_methods(cls.__name__) == set(method_flags(cls))
 
 
 def test_all_shipped_classes_are_exported() -> None:

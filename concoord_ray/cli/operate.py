@@ -84,7 +84,7 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "already; settings that contradict it are an error. What is not given here comes from the environment: "
         "CONCOORD_STORAGE, CONCOORD_SESSION_TTL_S, and so on for every setting.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     for role, text in (
         ("replicas", "all but one may die; "),
         ("acceptors", "a minority may die; "),
@@ -172,7 +172,7 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Show the members of an ensemble. The exit code is 1 if it has no leader, or no majority of its "
         "acceptors, or if its replicas have diverged.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_options(parser)
     parser.add_argument(
         "--wait-ready",
@@ -279,7 +279,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 
 def problem_of(status: EnsembleStatus) -> str:
     """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
-    recover = "concoord recover" + ("" if status.name == ensemble.DEFAULT_ENSEMBLE else f" --name {status.name}")
+    recover = "concoord recover" + ("" if status.name == ensemble.or_default() else f" --name {status.name}")
     if not status.has_quorum:
         return (
             f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
@@ -354,7 +354,7 @@ def _add_resume(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Let a quarantined object continue from its last good state, with the same code.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord status' shows it")
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     parser.add_argument("--discard-calls", action="store_true", help="lose the answered calls that cannot be replayed")
     parser.set_defaults(run=_resume)
 
@@ -376,7 +376,7 @@ def _add_ps(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "who waits for it. Objects in which most calls wait come first. It is one read, which costs the ensemble "
         "little.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_limit(parser)
     add_options(parser)
     parser.set_defaults(run=_ps)
@@ -467,7 +467,7 @@ def _add_inspect(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "and who waits in it. Its __repr__ runs on the leader.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     add_limit(parser)
     add_options(parser)
     parser.set_defaults(run=_inspect)
@@ -532,7 +532,7 @@ def _add_resize(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="change how many acceptors and replicas there are",
         description="Change how many acceptors and replicas an ensemble has, while calls continue. Safe to repeat.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument("--replicas", type=int, metavar="N", help="default: as many as there are")
     parser.add_argument("--acceptors", type=int, metavar="N", help="default: as many as there are")
     parser.add_argument(
@@ -588,7 +588,7 @@ def _add_backup(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "calls continue. It is there as a whole or not at all. 'concoord recover --source FILE' starts again from it.",
     )
     parser.add_argument("path", metavar="FILE", help="replaced if it is there")
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.set_defaults(run=_backup)
 
 
@@ -612,7 +612,7 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "file, which needs --force. Get new handles afterwards; fencing tokens are above all that were ever "
         "given.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument("--source", metavar="FILE", help="a backup; by default the replica that has come furthest")
     parser.add_argument(
         "--storage",
@@ -657,7 +657,7 @@ def _add_kill_session(subparsers: Any, anywhere: argparse.ArgumentParser) -> Non
         "is all that keeps it from writing on until then. On a terminal you are asked before.",
     )
     parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
     parser.add_argument("--json", action="store_true", help="for programs: what was released, as JSON")
     parser.set_defaults(run=_kill_session, watch=False)
@@ -704,7 +704,7 @@ def _add_shutdown(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Stop an ensemble. The Ray cluster goes on. With storage its data stay on the disks, and 'concoord "
         "init' with the same --storage starts it again; without, all of its objects are forgotten.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.set_defaults(run=_shutdown)
 
 

@@ -29,7 +29,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--classes", nargs="+", default=[], metavar="module.Class", help="new versions of classes that it only stores"
     )
     parser.add_argument("--force", action="store_true", help="even if the object has, or has had, this version")
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="of the ensemble; default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     parser.set_defaults(run=_upgrade)
 
 

@@ -58,7 +58,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Serve a page that shows live what 'concoord status' and 'concoord ps' do, until Ctrl-C. Nothing "
         "can be changed there. Whoever reaches the address can read it: there is no password.",
     )
-    parser.add_argument("--name", default=ensemble.DEFAULT_ENSEMBLE, help="default: %(default)s")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument(
         "-a", "--listen", default="127.0.0.1", metavar="ADDRESS", help="default: %(default)s, for this machine alone"
     )

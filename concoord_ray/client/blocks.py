@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
+from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.rsm.command import Call, Command
 
@@ -432,5 +433,6 @@ IN_CALLER: dict[str, Callable[[Any], Any]] = {
     "leading": lambda handle: ForWith(handle, "leading", "campaign", "resign", token=True),
     "read": lambda handle: ForWith(handle, "read", "acquire_read", "release_read", token=False),
     "wait_for": lambda handle: WaitFor(handle.wait.of_caller),
+    "watch": WatchMethod,
     "write": lambda handle: ForWith(handle, "write", "acquire_write", "release_write", token=False),
 }

@@ -628,11 +628,12 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
 def gateway_on(plan: Plan, node_id: str) -> Any:
     """Return the actor handle of a node's gateway, which is started if there is none.
 
-    It asks for no resources, so it fits on a full node. If the node is draining, it runs on another.
+    It asks for no resources, so it fits on a full node. If the node is draining, it runs on another. Only then
+    is its affinity soft: Ray puts an actor without resources on a random node, unless its affinity is hard.
     """
     options = {
         **_options(plan.actor_name(Role.GATEWAY, node_id)),
-        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=True),
+        "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=node_id in draining_nodes()),
         "memory": None,
         "enable_task_events": False,
         "max_task_retries": -1,

@@ -316,6 +316,17 @@ def mark_drained(node_id: str, *, is_drained: bool) -> None:
         records().delete(f"drain:{node_id}")
 
 
+def find_job_default(job_id: str) -> str | None:
+    """Return the name of a job's default ensemble: empty if it has none now, None if it never had one."""
+    found = records().get(f"default:{job_id}")
+    return None if found is None else found.decode()
+
+
+def set_job_default(job_id: str, name: str) -> None:
+    """Set what ``find_job_default`` returns."""
+    records().put(f"default:{job_id}", name.encode(), overwrite=True)
+
+
 def add_events(plan: Plan, events: list[Event]) -> None:
     """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
 

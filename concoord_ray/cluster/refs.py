@@ -67,13 +67,14 @@ def _by_driver(
     client: Client, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
     ref, method = own_refs.new(), cast("Call", call.command).method
+    key = ref.binary()
 
     def resolve(result: Result) -> None:
         try:
             value = for_reader(result)
         except EncodedError as error:
             value = ray.exceptions.RayTaskError(method, str(error), error.with_traceback(None))
-        own_refs.resolve(ref, value)
+        own_refs.resolve(key, value)
 
     def ended(call: PendingCall) -> None:
         finished()

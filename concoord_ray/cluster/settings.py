@@ -29,7 +29,8 @@ _LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
 _TERM = re.compile(rf"|!?(?:{_WORD}|in\({_WORD}(?:, ?{_WORD})*\))")
 
 
-def _variable(name: str) -> str:
+def variable_of(name: str) -> str:
+    """Return the name of a setting's environment variable."""
     return f"CONCOORD_{name.upper()}"
 
 
@@ -38,9 +39,9 @@ def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
     _check_names(arguments)
     given = {name: _checked(name, value) for name, value in arguments.items() if value is not None}
     for name in Config.__struct_fields__:
-        text = os.environ.get(_variable(name), "").strip()
+        text = os.environ.get(variable_of(name), "").strip()
         if text and name not in given and name != "log_level":  # Each process reads CONCOORD_LOG_LEVEL for itself.
-            given[name] = parse(name, text, _variable(name))
+            given[name] = parse(name, text, variable_of(name))
     return given
 
 
@@ -133,7 +134,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
         if value not in (first, size.get(setting, first)):
             text = f"{setting}={size.get(setting, first)!r}, not {value!r}"
             text = "another runtime_env" if setting == "runtime_env" else text  # It may have secrets.
-            differences.append(text + (f" (see {_variable(setting)})" if _variable(setting) in os.environ else ""))
+            differences.append(text + (f" (see {variable_of(setting)})" if variable_of(setting) in os.environ else ""))
     if differences:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
@@ -154,7 +155,7 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
 
 def check_implicit_start(name: str) -> None:
     """Raise ConfigurationError if the environment forbids that the first use of an ensemble starts it."""
-    variable = _variable("implicit_start")
+    variable = variable_of("implicit_start")
     text = os.environ.get(variable, "").strip()
     if text.lower() in ("0", "false", "no", "off"):
         raise ConfigurationError(

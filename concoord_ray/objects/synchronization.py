@@ -10,7 +10,7 @@ writing: pass the token to whatever the lock protects, and refuse older tokens t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from concoord_ray.rsm.context import current
 from concoord_ray.rsm.inspection import Holder, Inspection, Waiting
@@ -27,7 +27,10 @@ from concoord_ray.threadingobject.locks import (
     Mode,
 )
 from concoord_ray.threadingobject.queues import DLifoQueue, DPriorityQueue, DQueue
+from concoord_ray.threadingobject.rate_limiter import DRateLimiter
 from concoord_ray.threadingobject.semaphores import DBoundedSemaphore, DSemaphore
+
+T = TypeVar("T")
 
 
 class Lock:
@@ -273,6 +276,34 @@ class BoundedSemaphore(Semaphore):
         self._semaphore = DBoundedSemaphore(value, holders_only=holders_only)
 
 
+class RateLimiter:
+    """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` that were not used.
+
+    No ``t`` seconds have grants of more than ``burst + rate * t`` permits, also across changes of leader. A grant can
+    be a millisecond or two late, and only the burst makes up for that: above 50 a second, give it ``rate / 50``.
+    """
+
+    def __init__(self, rate: float, burst: int = 1) -> None:
+        self._limiter = DRateLimiter(rate, burst)
+
+    def __repr__(self) -> str:
+        return repr(self._limiter)
+
+    @takes
+    def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Use up ``n`` permits. Return True, or False if they are not there, or not within ``timeout`` seconds.
+
+        Permits are never released, not even those of a call that is cancelled after its grant. Raises ValueError if
+        ``n`` is more than ``burst``.
+        """
+        return self._limiter.acquire(n, blocking, timeout)
+
+    @readonly
+    def inspect(self) -> Inspection:
+        """Return who waits."""
+        return self._limiter.inspect()
+
+
 class Condition:
     """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared; by default its own RLock.
 
@@ -507,7 +538,7 @@ class Election:
         return self._lock.inspect().waiting
 
 
-class Queue:
+class Queue(Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
     Each item is taken exactly once, however often the call is retried, and is then gone. With ``redeliver=True`` an
@@ -526,7 +557,7 @@ class Queue:
         return repr(self._queue)
 
     @blocking
-    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+    def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         """Add an item; wait until there is room.
 
         Raises ``queue.Full`` if there is no room, or none within ``timeout`` seconds, and ShutDown (``queue.ShutDown``
@@ -535,7 +566,7 @@ class Queue:
         return self._queue.put(item, block=block, timeout=timeout)
 
     @blocking
-    def put_many(self, items: Iterable[Any], block: bool = True, timeout: float | None = None) -> None:
+    def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
         """Add all items at once; wait until there is room for all. Errors are those of ``put``.
 
         Raises ValueError if there are more than ``maxsize``.
@@ -543,28 +574,30 @@ class Queue:
         return self._queue.put_many(items, block=block, timeout=timeout)
 
     @takes
-    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+    def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Take the next item; wait until there is one.
 
         Raises ``queue.Empty`` if there is none, or none within ``timeout`` seconds, and ShutDown if there is none after
         ``shutdown``. A cancelled get returns the item to its place.
         """
-        return self._queue.get(block=block, timeout=timeout)
+        item: T = self._queue.get(block=block, timeout=timeout)
+        return item
 
     @takes
-    def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[Any]:
+    def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
         """Take up to ``n`` items as a list. Like ``get``, it waits for the first, but not for more."""
         return self._queue.get_many(n, block=block, timeout=timeout)
 
     @blocking
-    def put_nowait(self, item: Any) -> None:
+    def put_nowait(self, item: T) -> None:
         """Same as ``put(item, block=False)``."""
         self._queue.put(item, block=False)
 
     @takes
-    def get_nowait(self) -> Any:
+    def get_nowait(self) -> T:
         """Same as ``get(block=False)``."""
-        return self._queue.get(block=False)
+        item: T = self._queue.get(block=False)
+        return item
 
     @gives_back
     def task_done(self, n: int = 1) -> None:
@@ -614,14 +647,14 @@ class Queue:
         return self._queue.inspect()
 
 
-class LifoQueue(Queue):
+class LifoQueue(Queue[T]):
     """Like ``Queue``, but the item put last is taken first."""
 
     def __init__(self, maxsize: int = 0, redeliver: bool = False) -> None:
         self._queue = DLifoQueue(maxsize, redeliver=redeliver)
 
 
-class PriorityQueue(Queue):
+class PriorityQueue(Queue[T]):
     """Like ``Queue``, but the smallest item is taken first, and the first put among equal ones.
 
     Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``

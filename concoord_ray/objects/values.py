@@ -13,15 +13,23 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from itertools import islice
-from typing import Any, Literal, TypeAlias
+from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
 
+from concoord_ray.objects.history import Watchable
 from concoord_ray.rsm.context import Scope, current, now
 from concoord_ray.rsm.methods import blocking, readonly
+from concoord_ray.rsm.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.threadingobject.arguments import whole_number
 from concoord_ray.threadingobject.locks import DEvent
 
+K = TypeVar("K")
+V = TypeVar("V")
+
 #: Entries with a time to live that each change of a Map checks, to drop those that have expired.
 _SWEPT = 8
+#: The least time between two searches of a Map for expired entries, and what each entry with a time to live adds to it.
+_SWEEP_INTERVAL_S = 0.05
+_SWEEP_S_PER_ENTRY = 2e-5
 _MISSING: Any = object()
 #: ints and Decimals stay exact.
 Amount: TypeAlias = int | float | Decimal
@@ -52,61 +60,73 @@ class Counter:
         return self._value
 
 
-class AtomicReference:
+class AtomicReference(Watchable[None, V]):
     """One value of any picklable type, None by default."""
 
-    def __init__(self, value: Any = None) -> None:
-        self._value = self._checked(value)
+    def __init__(self, value: V | None = None) -> None:
+        self._value = self._checked(cast("V", value))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} value={self._value!r}>"
 
     @readonly
-    def get(self) -> Any:
+    def get(self) -> V:
         """Return the value."""
         return self._value
 
-    def set(self, value: Any) -> None:
+    def set(self, value: V) -> None:
         """Set the value."""
-        self._value = self._checked(value)
+        self._swap(value)
 
-    def get_and_set(self, value: Any) -> Any:
+    def get_and_set(self, value: V) -> V:
         """Set the value, and return the old one."""
-        before, self._value = self._value, self._checked(value)
-        return before
+        return self._swap(value)
 
-    def compare_and_set(self, expect: Any, update: Any) -> bool:
+    def compare_and_set(self, expect: V, update: V) -> bool:
         """Set the value to ``update`` if it equals ``expect``, by ``==``, and return whether it did."""
         if self._value != expect:
             return False
-        self._value = self._checked(update)
+        self._swap(update)
         return True
 
-    def alter_and_get(self, function: Callable[[Any], Any]) -> Any:
+    def alter_and_get(self, function: Callable[[V], V]) -> V:
         """Set the value to ``function(value)``, and return it.
 
         The function runs on every replica, and must be deterministic like a method.
         """
-        self._value = self._checked(function(self._value))
+        self._swap(self._apply(function))
         return self._value
 
-    def get_and_alter(self, function: Callable[[Any], Any]) -> Any:
+    def get_and_alter(self, function: Callable[[V], V]) -> V:
         """Set the value to ``function(value)``, and return the old one. The function must be deterministic."""
-        before, self._value = self._value, self._checked(function(self._value))
-        return before
+        return self._swap(self._apply(function))
 
-    def apply(self, function: Callable[[Any], Any]) -> Any:
+    def apply(self, function: Callable[[V], Any]) -> Any:
         """Return ``function(value)``. The function must be deterministic.
 
-        The value stays the same, unless the function changes it in place.
+        The value stays the same, unless the function changes it in place; watchers are not told of that.
         """
+        return self._apply(function)
+
+    def _apply(self, function: Callable[[V], Any]) -> Any:
+        if self._history is not None:
+            self._history.protect_latest()
         return function(self._value)
 
-    def _checked(self, value: Any) -> Any:
+    def _swap(self, value: V) -> V:
+        before, self._value = self._value, self._checked(value)
+        if self._history is not None:
+            self._history.add(None, self._value)
+        return before
+
+    def _contents(self) -> Iterable[tuple[None, V]]:
+        return [(None, self._value)]
+
+    def _checked(self, value: V) -> V:
         return value
 
 
-class AtomicLong(AtomicReference):
+class AtomicLong(AtomicReference[int]):
     """An integer of any size. Setting anything else raises TypeError, and changes nothing."""
 
     def __init__(self, value: int = 0) -> None:
@@ -114,9 +134,8 @@ class AtomicLong(AtomicReference):
 
     def add_and_get(self, delta: int) -> int:
         """Add ``delta``, and return the new value."""
-        value: int = self._value + operator.index(delta)
-        self._value = value
-        return value
+        self._swap(self._value + operator.index(delta))
+        return self._value
 
     def get_and_add(self, delta: int) -> int:
         """Add ``delta``, and return the old value."""
@@ -142,40 +161,46 @@ class AtomicLong(AtomicReference):
         return operator.index(value)
 
 
-class Map:
+class Map(Watchable[K, V]):
     """A dict whose entries may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
 
     ``ttl`` is an entry's time to live in seconds of ``concoord.now()``; None means forever. Each write of an entry sets
     it anew. An expired entry is gone for all calls. ``keys``, ``values`` and ``items`` return lists, in order of
     insertion. Keys must be hashable.
+
+    A timer frees expired entries and tells watchers: within 0.05 s, plus a second for each 50,000 entries that expire.
     """
 
-    def __init__(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = (), ttl: float | None = None) -> None:
-        self._items: dict[Any, Any] = {}
+    #: The next search for expired entries, and when it is due by ``now()``.
+    _sweep_timer: Timer | None = None
+    _sweep_at = math.inf
+
+    def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None) -> None:
+        self._items: dict[K, V] = {}
         #: Expiry times of entries that have one, the one checked longest ago first.
-        self._expiry: OrderedDict[Any, float] = OrderedDict()
+        self._expiry: OrderedDict[K, float] = OrderedDict()
         self.update(items, ttl)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} with {len(self._items)} entries>"
 
     @readonly
-    def get(self, key: Any, default: Any = None) -> Any:
+    def get(self, key: K, default: V | None = None) -> V | None:
         """Return the value of ``key``, or ``default`` if there is none."""
         return self._items[key] if self._has(key) else default
 
     @readonly
-    def contains(self, key: Any) -> bool:
+    def contains(self, key: K) -> bool:
         """Return whether there is an entry for ``key``."""
         return self._has(key)
 
     @readonly
-    def contains_value(self, value: Any) -> bool:
+    def contains_value(self, value: V) -> bool:
         """Return whether any entry has this value, by ``==``."""
         return any(each == value for _, each in self._live())
 
     @readonly
-    def get_all(self, keys: Iterable[Any]) -> dict[Any, Any]:
+    def get_all(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the entries that exist for these keys."""
         return {key: self._items[key] for key in keys if self._has(key)}
 
@@ -191,56 +216,56 @@ class Map:
         return len(self._items) - sum(until <= time for until in self._expiry.values())
 
     @readonly
-    def keys(self) -> list[Any]:
+    def keys(self) -> list[K]:
         """Return all keys."""
         return [key for key, _ in self._live()]
 
     @readonly
-    def values(self) -> list[Any]:
+    def values(self) -> list[V]:
         """Return all values."""
         return [value for _, value in self._live()]
 
     @readonly
-    def items(self) -> list[tuple[Any, Any]]:
+    def items(self) -> list[tuple[K, V]]:
         """Return all entries, as (key, value)."""
         return self._live()
 
-    def set(self, key: Any, value: Any, ttl: float | None = None) -> None:
+    def set(self, key: K, value: V, ttl: float | None = None) -> None:
         """Write an entry."""
         self._write(key, value, _checked_ttl(ttl))
 
-    def update(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], ttl: float | None = None) -> None:
+    def update(self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None) -> None:
         """Write several entries."""
         entries, ttl = dict(items), _checked_ttl(ttl)
         for key, value in entries.items():
             self._write(key, value, ttl)
 
-    def put(self, key: Any, value: Any, ttl: float | None = None) -> Any:
+    def put(self, key: K, value: V, ttl: float | None = None) -> V | None:
         """Write an entry, and return the old value, None if there was none."""
         return self._put(key, value, ttl)
 
-    def put_if_absent(self, key: Any, value: Any, ttl: float | None = None) -> Any:
+    def put_if_absent(self, key: K, value: V, ttl: float | None = None) -> V | None:
         """Write an entry if there is none for ``key``, and return None. Else return the existing value."""
         return self._items[key] if self._has(key) else self._put(key, value, ttl)
 
-    def setdefault(self, key: Any, default: Any = None, ttl: float | None = None) -> Any:
+    def setdefault(self, key: K, default: Any = None, ttl: float | None = None) -> V:
         """Return the value of ``key``, after setting it to ``default`` if there is none."""
         if not self._has(key):
             self._put(key, default, ttl)
         return self._items[key]
 
-    def replace(self, key: Any, value: Any, ttl: float | None = None) -> Any:
+    def replace(self, key: K, value: V, ttl: float | None = None) -> V | None:
         """Write an entry if there is one for ``key``, and return the old value. Else return None."""
         return self._put(key, value, ttl) if self._has(key) else None
 
-    def replace_if_same(self, key: Any, old: Any, new: Any, ttl: float | None = None) -> bool:
+    def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None) -> bool:
         """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
         if not self._has(key) or self._items[key] != old:
             return False
         self._put(key, new, ttl)
         return True
 
-    def set_ttl(self, key: Any, ttl: float | None) -> bool:
+    def set_ttl(self, key: K, ttl: float | None) -> bool:
         """Set an entry's time to live, counted from now. Return False if there is no entry for ``key``."""
         ttl = _checked_ttl(ttl)
         if not self._has(key):
@@ -248,7 +273,7 @@ class Map:
         self._write(key, self._items[key], ttl)
         return True
 
-    def pop(self, key: Any, default: Any = _MISSING) -> Any:
+    def pop(self, key: K, default: Any = _MISSING) -> V:
         """Remove an entry, and return its value; ``default`` if there is none. Without a default, raises KeyError."""
         if self._has(key):
             value = self._items[key]
@@ -256,13 +281,13 @@ class Map:
             return value
         if default is _MISSING:
             raise KeyError(key)
-        return default
+        return cast("V", default)
 
-    def remove(self, key: Any) -> Any:
+    def remove(self, key: K) -> V | None:
         """Remove an entry, and return its value, None if there was none."""
         return self.pop(key, None)
 
-    def remove_if_same(self, key: Any, value: Any) -> bool:
+    def remove_if_same(self, key: K, value: V) -> bool:
         """Remove an entry if its value equals ``value``, by ``==``, and return whether it did."""
         if not self._has(key) or self._items[key] != value:
             return False
@@ -271,6 +296,9 @@ class Map:
 
     def clear(self) -> None:
         """Remove all entries."""
+        if self._history is not None:
+            for key in self._items:
+                self._history.add(key, None, deleted=True)
         self._items.clear()
         self._expiry.clear()
 
@@ -285,93 +313,121 @@ class Map:
     __len__ = size
 
     @readonly
-    def __getitem__(self, key: Any) -> Any:
+    def __getitem__(self, key: K) -> V:
         if not self._has(key):
             raise KeyError(key)
         return self._items[key]
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         self.set(key, value)
 
-    def __delitem__(self, key: Any) -> None:
+    def __delitem__(self, key: K) -> None:
         self.pop(key)
 
     @readonly
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[K]:
         return iter(self.keys())
 
     def _time(self) -> float:
         """Return the time, or 0 if nothing expires: a read that needs the time has to wait for the log."""
         return now() if self._expiry else 0.0
 
-    def _has(self, key: Any) -> bool:
+    def _has(self, key: K) -> bool:
         return key in self._items and not (key in self._expiry and self._expiry[key] <= now())
 
-    def _live(self) -> list[tuple[Any, Any]]:
+    def _live(self) -> list[tuple[K, V]]:
         time = self._time()
         return [(key, value) for key, value in self._items.items() if self._expiry.get(key, time + 1) > time]
 
-    def _put(self, key: Any, value: Any, ttl: float | None) -> Any:
+    def _put(self, key: K, value: V, ttl: float | None) -> V | None:
         before = self._items[key] if self._has(key) else None
         self._write(key, value, _checked_ttl(ttl))
         return before
 
-    def _write(self, key: Any, value: Any, ttl: float | None) -> None:
+    def _write(self, key: K, value: V, ttl: float | None) -> None:
         if not self._has(key):
             self._drop(key)  # An expired entry loses its place in the order.
         self._items[key] = value
         self._expiry.pop(key, None)
         if ttl is not None:
             self._expiry[key] = now() + ttl
+            self._sweep_after(ttl)
+        if self._history is not None:
+            self._history.add(key, value)
         for other in list(islice(self._expiry, _SWEPT)):
             if self._has(other):
                 self._expiry.move_to_end(other)
             else:
                 self._drop(other)
 
-    def _drop(self, key: Any) -> None:
-        self._items.pop(key, None)
-        self._expiry.pop(key, None)
+    def _drop(self, key: K) -> None:
+        if key in self._items:
+            del self._items[key]
+            self._expiry.pop(key, None)
+            if self._history is not None:
+                self._history.add(key, None, deleted=True)
+
+    def _sweep_after(self, seconds: float) -> None:
+        """Set the timer, unless it is due sooner."""
+        seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
+        if self._sweep_at < now():  # The clock is ahead of the timer, as after a restart.
+            seconds = 0.0
+        elif self._sweep_at <= now() + seconds:
+            return
+        if current().effects.may_tidy:
+            if self._sweep_timer is not None:
+                self._sweep_timer.cancel()
+            self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds
+
+    def _sweep(self) -> None:
+        self._sweep_timer, self._sweep_at, time = None, math.inf, now()
+        for key in [key for key, until in self._expiry.items() if until <= time]:
+            self._drop(key)
+        if self._expiry:
+            self._sweep_after(min(self._expiry.values()) - time)
+
+    def _contents(self) -> Iterable[tuple[K, V]]:
+        return self._items.items()
 
 
 #: The name that Python users expect.
 Dict = Map
 
 
-class Set:
+class Set(Generic[K]):
     """A set whose members may expire, like the entries of a ``Map``. Members must be hashable."""
 
-    def __init__(self, members: Iterable[Any] = (), ttl: float | None = None) -> None:
+    def __init__(self, members: Iterable[K] = (), ttl: float | None = None) -> None:
         self._members = Map(((member, None) for member in members), ttl)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._members!r}>"
 
-    def add(self, member: Any, ttl: float | None = None) -> bool:
+    def add(self, member: K, ttl: float | None = None) -> bool:
         """Add a member, with ``ttl`` seconds to live from now, and return whether it is new."""
         is_new = not self._members.contains(member)
         self._members.set(member, None, ttl)
         return is_new
 
-    def update(self, members: Iterable[Any], ttl: float | None = None) -> None:
+    def update(self, members: Iterable[K], ttl: float | None = None) -> None:
         """Add several members."""
         self._members.update(((member, None) for member in members), ttl)
 
-    def remove(self, member: Any) -> None:
+    def remove(self, member: K) -> None:
         """Remove a member. Raises KeyError if it is not one."""
         self._members.pop(member)
 
-    def discard(self, member: Any) -> bool:
+    def discard(self, member: K) -> bool:
         """Remove a member, and return whether it was one."""
         return self._members.pop(member, False) is None
 
     @readonly
-    def contains(self, member: Any) -> bool:
+    def contains(self, member: K) -> bool:
         """Return whether this is a member."""
         return self._members.contains(member)
 
     @readonly
-    def members(self) -> set[Any]:
+    def members(self) -> set[K]:
         """Return all members."""
         return set(self._members.keys())
 
@@ -388,7 +444,7 @@ class Set:
     __len__ = size
 
     @readonly
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
 
 
@@ -398,20 +454,20 @@ def _checked_ttl(ttl: float | None) -> float | None:
     return ttl
 
 
-class Stack:
+class Stack(Generic[V]):
     """A last-in, first-out stack. Deviation from ConCoord: ``pop`` returns the item."""
 
     def __init__(self) -> None:
-        self._items: list[Any] = []
+        self._items: list[V] = []
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._items!r}>"
 
-    def append(self, item: Any) -> None:
+    def append(self, item: V) -> None:
         """Push an item."""
         self._items.append(item)
 
-    def pop(self) -> Any:
+    def pop(self) -> V:
         """Remove the last item, and return it. Raises IndexError if there is none."""
         return self._items.pop()
 
@@ -421,16 +477,16 @@ class Stack:
         return len(self._items)
 
     @readonly
-    def get_stack(self) -> list[Any]:
+    def get_stack(self) -> list[V]:
         """Return all items, the last pushed at the end."""
         return list(self._items)
 
 
-class Log:
+class Log(Generic[V]):
     """A list of entries in the order in which they were added. It keeps all of them until ``write``."""
 
     def __init__(self) -> None:
-        self._entries: list[Any] = []
+        self._entries: list[V] = []
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} with {len(self._entries)} entries>"
@@ -438,11 +494,11 @@ class Log:
     def __str__(self) -> str:
         return " ".join(map(str, self._entries))
 
-    def write(self, entry: Any) -> None:
+    def write(self, entry: V) -> None:
         """Replace all entries by this one."""
         self._entries = [entry]
 
-    def append(self, entry: Any) -> None:
+    def append(self, entry: V) -> None:
         """Add an entry."""
         self._entries.append(entry)
 
@@ -452,7 +508,7 @@ class Log:
         return str(self)
 
     @readonly
-    def get_entries(self) -> list[Any]:
+    def get_entries(self) -> list[V]:
         """Return all entries."""
         return list(self._entries)
 

@@ -43,6 +43,8 @@ from concoord_ray.storage.files import HAS_BEGUN, SnapshotFiles, machine_faults,
 logger = logging.getLogger(__name__)
 
 TICK_INTERVAL_S = 0.02
+#: The resolution of the event loop's timers.
+_LEAST_WAIT_S = 0.001
 _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
@@ -62,6 +64,8 @@ class ReplicaRole:
         self._starting: asyncio.Task[None] | None = None
         self._coalescer = coalescer_of(asyncio.get_running_loop())
         self._flush_is_due = False
+        self._is_alarm_next = False
+        self._alarm: asyncio.TimerHandle | None = None
         self._held: list[Decided] = []
         self._ticked_at_s = 0.0
         self._is_taking_snapshot = False
@@ -210,6 +214,7 @@ class ReplicaRole:
             service.propose_verdicts(now_s, time.time_ns())
             service.flush(now_s, time.time_ns())
             self._perform()
+            self._wake_for_alarm(service)
         self._take_snapshot()
 
     def broken(self, error: BaseException) -> None:
@@ -342,6 +347,20 @@ class ReplicaRole:
         self._service.flush(time.monotonic(), time.time_ns())
         self._perform()
 
+    def _wake_for_alarm(self, service: Service) -> None:
+        """Flush when an alarm is due that comes before the next tick. A rate limiter loses what its alarms are late."""
+        if self._is_alarm_next and self._alarm is None:
+            in_s = service.next_deadline_in_s(time.monotonic())
+            if in_s is not None and in_s < 2 * TICK_INTERVAL_S:
+                step = self.node.fail_stop.step
+                self._alarm = asyncio.get_running_loop().call_later(max(in_s, _LEAST_WAIT_S), step, self._ring, service)
+
+    def _ring(self, service: Service) -> None:
+        self._alarm = None
+        if self._supervisor is not None:
+            self._flush()
+            self._wake_for_alarm(service)  # The loop's timers may be a little early.
+
     def _take_snapshot(self) -> None:
         """Take a snapshot if one is needed, or due to be tried."""
         service, supervisor = self._service, self._supervisor
@@ -418,6 +437,8 @@ class ReplicaRole:
         if applied is not None:
             self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())
+            self._is_alarm_next = applied.is_alarm_next
+            self._wake_for_alarm(service)
             if applied.verdicts and self._snapshot_store is not None:
                 self._snapshot_store.schedule.wanted_slot = applied.next_slot
         for reply in reads:

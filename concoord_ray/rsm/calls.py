@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import random
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -31,8 +33,8 @@ from concoord_ray.rsm.command import (
     Verdict,
 )
 from concoord_ray.rsm.context import CallContext, Scope, current, entered
-from concoord_ray.rsm.digest import DigestReport
-from concoord_ray.rsm.groups import Frozen, Group, Ties
+from concoord_ray.rsm.digest import DigestReport, address
+from concoord_ray.rsm.groups import Frozen, Group, Ties, owner_of
 from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.objects import ObjectTable, refuse, value
 from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Session, candidates, new_answer
@@ -79,6 +81,9 @@ GENERATION_SHIFT = 31
 _EXCESS = 2
 #: ... unless they are smaller than this.
 _SMALL_BYTES = 1 << 10
+
+#: How many timers a deletion looks at, on average.
+_TIMERS_PER_DELETION = 32
 
 #: Maximum length of ``Batch.crowded``.
 _MOST_CROWDED = 1000
@@ -129,6 +134,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     has_user_code: bool = False
     #: All quarantined objects; None if they have not changed.
     quarantined: tuple[Quarantine, ...] | None = None
+    #: Whether the next deadline is an alarm's, which should not wait for a tick as timeouts do.
+    is_alarm_next: bool = False
 
 
 class Calls:
@@ -165,7 +172,11 @@ class Calls:
         self._timers = Timers()
         #: False while it is known that no timer is set, as for most slots.
         self._may_have_timers = False
+        #: Objects deleted since the timers were last searched for theirs.
+        self._deletions = 0
         self._parked = 0
+        #: The same by object, so that a deletion seldom has to search all sessions.
+        self._parked_in: Counter[int] = Counter()
         #: Size of the unacknowledged answers of all sessions.
         self._kept_bytes = 0
         #: Sessions whose calls are refused in this slot.
@@ -193,6 +204,7 @@ class Calls:
         applied.waiters, applied.last_token, applied.has_user_code = self._parked, self._tokens, self._has_user_code
         if self._may_have_timers:
             applied.next_deadline_ns = self._timers.next_deadline_ns()
+            applied.is_alarm_next = self._timers.is_alarm_next()
             self._may_have_timers = applied.next_deadline_ns is not None
         if self.size is not None:
             applied.size, applied.resized_slot = self.size, self.resized_slot
@@ -420,6 +432,9 @@ class Calls:
         if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
             self._applied.waited_s.append((self.time_ns - waiter.parked_at_ns) / 1e9)
         self._parked -= 1
+        self._parked_in[waiter.object_id] -= 1
+        if not self._parked_in[waiter.object_id]:
+            self._parked_in.pop(waiter.object_id)
 
     def _own_context(self) -> CallContext:
         return CallContext(self, 0, 0, "", 0)
@@ -471,7 +486,7 @@ class Calls:
         """Handle every deadline that ensemble time has passed. Returns whether there was one."""
         fired = False
         while (due := self._timers.pop_due(self.time_ns)) is not None:
-            fired = True
+            fired |= self._objects.group(owner_of(due)) is not None
             with entered(self._own_context()):
                 if isinstance(due, Alarm):
                     if self._may_run(due.primitive, "rings"):
@@ -484,7 +499,19 @@ class Calls:
                     self.answer(due, result)
         return fired
 
+    def _drop_alarms_of_deleted(self, count: int) -> None:
+        """Free deleted objects that only their alarms keep; with many timers, only now and then."""
+        self._deletions += count
+        if 0 < len(self._timers) <= _TIMERS_PER_DELETION * self._deletions:
+            self._deletions = 0
+            self._timers.reset([each for each in self._timers.live() if self._objects.group(owner_of(each))])
+
     # Implementation of ``wait_queue.Effects``, which primitives call.
+
+    @property
+    def may_tidy(self) -> bool:
+        """See ``Effects``. An older release's slots must lead to the state that its snapshots have."""
+        return not self._is_legacy
 
     def changing(self) -> None:
         """See ``Effects``. In the log every change is allowed."""
@@ -505,6 +532,8 @@ class Calls:
 
     def parked(self, waiter: Waiter) -> None:
         """See ``Effects``."""
+        if not waiter.session:
+            raise RuntimeError("a timer's callback cannot wait, since it has no caller")
         session = self._sessions[waiter.session]
         if waiter.seq in session.parked:
             raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")
@@ -516,6 +545,7 @@ class Calls:
             )
         session.parked[waiter.seq] = waiter
         self._parked += 1
+        self._parked_in[waiter.object_id] += 1
         self._timers.set(waiter)
         self._may_have_timers = True
 
@@ -540,7 +570,8 @@ class Calls:
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """See ``Effects``."""
-        self._grants.setdefault((session, seq), []).append(Grant(primitive, grant))
+        if session:  # Else it is a timer's callback, which nobody can cancel.
+            self._grants.setdefault((session, seq), []).append(Grant(primitive, grant))
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         """See ``Effects``."""
@@ -565,6 +596,17 @@ class Calls:
         """See ``Effects``."""
         known = self._sessions.get(session)
         return "a process that has ended" if known is None else known.description
+
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """See ``Effects``."""
+        group = self._objects.group(object_id) or Group()
+        return any(each.instance() is instance for each in group.deleted.values())
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """See ``Effects``."""
+        group = self._objects.group(object_id) or Group()
+        kept = [each.instance for each in group.members.values()] + [each.instance() for each in group.deleted.values()]
+        return copy.deepcopy(value, {address(each): each for each in kept})
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

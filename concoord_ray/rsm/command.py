@@ -289,6 +289,9 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     """Read: return every named object."""
 
+    #: Return the others too.
+    unnamed: bool = False
+
 
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
     """End a Ray task of the entry's own session: release what it held, and withdraw its waiting calls."""

@@ -66,7 +66,7 @@ def _scope_of(session: int, owner: str) -> Scope:
 class CallContext:
     """One execution of one command. ``seq`` is 0 when the ensemble itself acts, on a timer or an expiry."""
 
-    __slots__ = ("_caller", "_owner", "effects", "may_wait", "method", "object_id", "seq", "session")
+    __slots__ = ("_caller", "_owner", "argument_bytes", "effects", "may_wait", "method", "object_id", "seq", "session")
 
     def __init__(self, effects: Effects, session: int, seq: int, caller: str, object_id: int) -> None:
         """``caller`` is the name of the call's owner."""
@@ -77,6 +77,8 @@ class CallContext:
         self._owner: Owner | None = None
         self.object_id = object_id
         self.method = ""
+        #: The size of the call's arguments in the log.
+        self.argument_bytes = 0
         #: Whether the method may wait as its last act. Otherwise what it puts into a queue stays there if the call is
         #: cancelled.
         self.may_wait = False

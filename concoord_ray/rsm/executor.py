@@ -11,6 +11,7 @@ granted however short the call's timeout was.
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -67,12 +68,14 @@ from concoord_ray.rsm.command import (
     encode_message,
 )
 from concoord_ray.rsm.context import CallContext, Owner, even_stack
-from concoord_ray.rsm.digest import DigestReport, ObjectDigest, ReplyDigests, digest, in_turn, reply_digest
+from concoord_ray.rsm.digest import DigestReport, ObjectDigest, ReplyDigests, digest, reply_digest
 from concoord_ray.rsm.inspection import SessionUses, Uses, uses
 from concoord_ray.rsm.marker import MARKER, Marker, mark
 from concoord_ray.rsm.objects import ObjectTable, no_such, no_such_id, raised, refuse, run, value
+from concoord_ray.rsm.pickling import told
 from concoord_ray.rsm.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.rsm.sessions import Answer, Keepers, Session
+from concoord_ray.rsm.timer import CallbackFailed
 from concoord_ray.rsm.upgrade import is_known
 from concoord_ray.rsm.wait_queue import PARKED, ReadOnlyEffects, Waiter
 
@@ -170,6 +173,8 @@ class Executor(Calls):
                     self._apply_entry(entry)
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
+        except CallbackFailed as error:
+            raise CannotExecute(MARKER.position().fault(f"raised {told(error.__cause__ or error)}")) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
         self.stop_sign = batch.stop_sign or self.stop_sign
@@ -204,7 +209,7 @@ class Executor(Calls):
         slot = self.next_slot
         self._marker.entry = AFTER_ENTRIES
         objects = []
-        for info, instance in in_turn(self._objects.instances(), slot, _DIGEST_OBJECTS):
+        for info, instance in self._objects.instances(slot, _DIGEST_OBJECTS):
             mark(info.object_id, "__getstate__")
             found = digest(instance, budget=_DIGEST_NODES, seed=slot)
             objects.append(ObjectDigest(info.object_id, info.class_name, found))
@@ -442,6 +447,7 @@ class Executor(Calls):
             self._tidy_quarantines()
             self._keepers.forget(deleted)
             self._turn_away(deleted, "The object was deleted while this call waited in it.")
+            self._drop_alarms_of_deleted(len(deleted))
         return bool(deleted)
 
     def _construct(self, session: Session, entry: Entry, command: Construct) -> Answer:
@@ -476,6 +482,8 @@ class Executor(Calls):
 
     def _turn_away(self, object_ids: Collection[int], why: str) -> None:
         """Fail the calls that wait in these objects with ``NoSuchObject``."""
+        if self._parked_in.keys().isdisjoint(object_ids):
+            return
         gone, sessions = refuse(NoSuchObject(why)), self._sessions
         waiters = [w for session in sessions.values() for w in session.parked.values() if w.object_id in object_ids]
         self._withdraw(waiters)
@@ -607,6 +615,7 @@ class Executor(Calls):
         self._quarantines = Quarantines(self, state.pop("quarantine_state"))
         vars(self).update(state)
         self._applied.quarantined = self.quarantined
+        self._parked_in = Counter(w.object_id for each in self._sessions.values() for w in each.parked.values())
         self._may_have_timers = True
         self._tokens = max(self._tokens, self._first_token)
         self._note_code()
@@ -664,7 +673,7 @@ class Executor(Calls):
             info = self._objects.find(command.name)
             return no_such(command.name) if info is None else value(info)
         if isinstance(command, ListObjects):
-            return value(self._objects.named())
+            return value(self._objects.every() if command.unnamed else self._objects.named())
         if isinstance(command, ListUses):
             return self._uses(command)
         if isinstance(command, DescribeObject):

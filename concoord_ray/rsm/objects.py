@@ -42,7 +42,7 @@ from concoord_ray.rsm.command import (
     encode_plain,
 )
 from concoord_ray.rsm.context import CallContext, entered, is_out_of_memory
-from concoord_ray.rsm.digest import address
+from concoord_ray.rsm.digest import address, in_turn
 from concoord_ray.rsm.group_data import Reader, Writer
 from concoord_ray.rsm.groups import FIRST_SEARCH, Deleted, Group, Host, Record
 from concoord_ray.rsm.identity import ClassTable
@@ -153,9 +153,14 @@ class ObjectTable:
         """Return every named object, in order of creation."""
         return [self._objects[object_id].info for object_id in self._names.values()]
 
-    def instances(self) -> list[tuple[ObjectInfo, Any]]:
-        """Return every object that is loaded and not frozen, in order of creation."""
-        return [(record.info, record.instance) for record in self._objects.values() if _is_running(record.group)]
+    def every(self) -> list[ObjectInfo]:
+        """Return every object, in order of creation."""
+        return [record.info for record in self._objects.values()]
+
+    def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
+        """Return the objects that are loaded and not frozen; with a limit, those of them whose turn it is."""
+        records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
+        return [(record.info, record.instance) for record in records if _is_running(record.group)]
 
     def class_name(self, object_id: int) -> str:
         """Return the name of an object's class, empty if there is no such object."""
@@ -289,6 +294,7 @@ class ObjectTable:
         keywords: dict[str, Any] = {}
         given: list[int] = []
         if command.args:
+            context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
             decode = self._arguments if flags & _READONLY else self._kept_arguments
             positional, keywords = codec.plain_arguments(command.args) or decode(record, command, given)
         context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
@@ -296,6 +302,8 @@ class ObjectTable:
         if flags & _TAKES_COMMAND:
             positional = with_command(bound, positional, keywords, context)
         result = bound(*positional, **keywords)
+        if type(result) is CoroutineType:
+            result = _completed(result)
         if method in OPERATORS:
             return _sendable(record.instance, method, result)
         return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
@@ -568,6 +576,19 @@ def no_such_id(object_id: int) -> Answer:
     return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
 
 
+def _completed(coroutine: CoroutineType[Any, Any, Any]) -> Any:
+    """Return the result of an ``async def`` that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    coroutine.close()
+    raise TypeError(
+        f"{coroutine.__qualname__} awaits something that is not ready, and replicated methods have no event loop. It "
+        f"has run up to there. Await in the caller, or let the call wait by @concoord.when(guard)."
+    )
+
+
 def _sendable(instance: Any, operator: str, result: Any) -> Any:
     """Return an operator's result in a form that can be sent: an iterator's items, None for the object itself."""
     if result is instance:
@@ -605,7 +626,7 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
             raise
         if type(result) is CoroutineType:
             result.close()  # Else Python warns that it was never awaited.
-            return raised(TypeError("a replicated method cannot be async: calls are executed one after another"))
+            return raised(TypeError("the result is a coroutine: await it in the method"))
         said = codec.said(error)
         return raised(TypeError(f"the method's result cannot be pickled: {type(error).__name__}: {said}"))
 

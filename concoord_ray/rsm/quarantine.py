@@ -58,7 +58,7 @@ _never_finalized: list[Any] = []
 
 
 class CannotExecute(Exception):
-    """This replica lacks code or data that the next entry needs. Others may have them, so it is no answer."""
+    """A fault that is no answer: this replica lacks code or data that others may have, or a timer has raised."""
 
     def __init__(self, fault: Verdict) -> None:
         super().__init__(fault.cause)

@@ -4,8 +4,8 @@ Snapshots and logs outlive releases, so a tag is never changed, removed or used 
 
 - To **move or rename** something, change its home in ``HOMES``. If it existed in state format 6, whose pickles have no
   tags, also add its former home to ``MOVED``.
-- To **change the attributes** of a class, raise its number in ``VERSIONS``, and let its ``__setstate__`` accept the
-  older attributes too. A release refuses versions that it does not know.
+- To **change the attributes** of a class, raise its number in ``VERSIONS``, and let it accept the older attributes
+  too, by defaults on the class or by ``__setstate__``. A release refuses versions that it does not know.
 
 ``tests/formats`` records the attributes of each tag and version, and fails if they change.
 """
@@ -19,7 +19,7 @@ from typing import Any
 PACKAGE = __name__.partition(".")[0]
 
 _BLOCKING = """Barrier BoundedSemaphore Condition CountDownLatch Election Event LifoQueue Lock PriorityQueue Queue RLock
-    RWLock Semaphore"""
+    RWLock RateLimiter Semaphore"""
 _VALUES = """AtomicLong AtomicReference Bank BinaryTree Counter JobManager Log Map Membership MeshMembership
     NameserverCoord Pinger Set Stack"""
 
@@ -39,6 +39,10 @@ HOMES = {
     **_tags("semaphore", "threadingobject.semaphores", "DBoundedSemaphore DSemaphore Hold Holdings"),
     **_tags("wait", "rsm.wait_queue", "Alarm Condition GuardQueue Held Parked Primitive SeveralQueues WaitQueue"),
     **_tags("wait", "rsm.wait_queue", "Waiter _Place"),
+    **_tags("wait", "rsm.timer", "Timer call_later"),
+    **_tags("rate", "threadingobject.rate_limiter", "DRateLimiter"),
+    **_tags("watch", "objects.history", "Change History _Write"),
+    **_tags("code", "typed", "Typed"),
     **_tags("call", "rsm.command", "About Call Help ObjectInfo Parameter"),
     **_tags("call", "rsm.context", "CallContext Owner Scope now random"),
     **_tags("call", "rsm.codec", "Placeholder _handle_of rebuild_error"),
@@ -55,7 +59,9 @@ HOMES = {
 _TAGS = {home: tag for tag, home in HOMES.items()}
 
 #: The version of each tag's attributes, if it is not 1.
-VERSIONS: dict[str, int] = {}
+VERSIONS = {
+    f"{family}/{name}": 2 for family in ("object", "shipped") for name in ("AtomicLong", "AtomicReference", "Map")
+}
 
 #: Present homes, by the module and name that pickles without tags have.
 MOVED = {(f"{PACKAGE}.rsm.snapshot", home[1]): home for tag, home in HOMES.items() if tag.startswith("memory/")}

@@ -317,6 +317,8 @@ class Readings:
 
 #: Heartbeat intervals within which a majority of the acceptors must have answered.
 _HEARD_HEARTBEATS = 5
+#: How many routes a disconnect looks at, on average.
+_ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
 
 
@@ -347,8 +349,12 @@ class Service:
         self._max_payload_bytes = config.max_payload_bytes
         self._clients: dict[Member, None] = {}
         self._routes: dict[tuple[int, int], list[Member]] = {}
+        #: Disconnected clients that routes still name. They are removed together, since that takes a look at each.
+        self._left: set[Member] = set()
         self._backlog = Backlog(config)
         self._leases: dict[int, _Lease] = {}
+        #: No lease ends before this time.
+        self._leases_hold_until_s = now_s
         #: The role takes the reads that are ``ready`` from here.
         self.readings = Readings(replica, config, self._may_answer)
         #: Clients whose connections have no room for more messages.
@@ -414,6 +420,13 @@ class Service:
         """Return the time since this leader stamped a slot."""
         return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
 
+    def next_deadline_in_s(self, now_s: float) -> float | None:
+        """Return the time until ``flush`` has to stamp a slot for the next deadline; None if it need not."""
+        deadline_ns = self._next_deadline_ns
+        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self.replica.leader.is_leading:
+            return None
+        return (deadline_ns - self._now_ns(now_s)) / 1e9
+
     def crowded(self, client: Member) -> None:
         """Make no results for the client until it has room: its connection is full."""
         self._crowded.add(client)
@@ -444,6 +457,8 @@ class Service:
         if peer.role in (Role.ACCEPTOR, Role.REPLICA):
             self.replica.connected(peer, now_s)
         elif peer.role in (Role.CLIENT, Role.GATEWAY):
+            if peer in self._left:
+                self._prune_routes()
             self._clients[peer] = None
             self._tell_standing(peer)
 
@@ -452,9 +467,9 @@ class Service:
         if peer.role in (Role.CLIENT, Role.GATEWAY):
             self._clients.pop(peer, None)
             self.has_room(peer)
-            for route in self._routes.values():
-                if peer in route:
-                    route.remove(peer)
+            self._left.add(peer)
+            if len(self._routes) <= _ROUTES_PER_DISCONNECT * len(self._left):
+                self._prune_routes()
         else:
             self.replica.disconnected(peer, now_s)
 
@@ -493,6 +508,7 @@ class Service:
         if applied.opened or applied.ended or applied.digests:
             for session, ttl_ns in applied.opened:
                 self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
+                self._leases_hold_until_s = min(self._leases_hold_until_s, now_s + ttl_ns / 1e9)
             for session in applied.ended:
                 self._leases.pop(session, None)
             for report in applied.digests:
@@ -515,7 +531,8 @@ class Service:
             if len(reply.payload) > self._max_payload_bytes:
                 reply = self._too_large(reply.session, reply.seq, "the result of this read", len(reply.payload))
             for client in route:
-                self.to_clients.append((client, reply))
+                if not self._left or client not in self._left:
+                    self.to_clients.append((client, reply))
 
     def tick(self, now_s: float) -> None:
         """Handle the passing of time, after everything that had arrived was received."""
@@ -526,7 +543,7 @@ class Service:
         self.replica.tick(now_s)
         self.state.tick(now_s)
         self._notice_leadership(now_s)
-        if self.replica.is_leader:
+        if self.replica.is_leader and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
     def flush(self, now_s: float, wall_ns: int) -> None:
@@ -581,6 +598,11 @@ class Service:
             self._routes[key] = [client]
             self._backlog.take(entry, size_bytes)
 
+    def _prune_routes(self) -> None:
+        for route in self._routes.values():
+            route[:] = [client for client in route if client not in self._left]
+        self._left.clear()
+
     def _may_answer(self, key: tuple[int, int]) -> bool:
         """Return whether a client that asked has room for the answer, or none is connected any more."""
         route = self._routes.get(key) if self._crowded else None
@@ -634,6 +656,7 @@ class Service:
                 lease.until_s = now_s + lease.ttl_s  # If the log voids this, judge again after another lease.
                 entry = Entry(0, 0, (), encode_message(ExpireSession(session, seen_slot)))
                 self._backlog.take(entry, size_of(entry))
+        self._leases_hold_until_s = min((lease.until_s for lease in self._leases.values()), default=now_s)
 
     # Tell clients who leads.
 

@@ -83,6 +83,10 @@ class Timers:
             heapq.heappop(self._heap)
         return self._heap[0].deadline_ns if self._heap else None
 
+    def is_alarm_next(self) -> bool:
+        """Return whether the earliest deadline is an alarm's."""
+        return self.next_deadline_ns() is not None and type(self._heap[0].of) is Alarm
+
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
         """Remove and return the waiter or alarm that is due first, None if none is. Its deadline is cleared."""
         deadline_ns = self.next_deadline_ns()
@@ -244,6 +248,10 @@ class Effects(Protocol):
     def wall_ns(self) -> int:
         """Replicated wall time. It never falls."""
 
+    @property
+    def may_tidy(self) -> bool:
+        """Whether shipped objects may set timers to free memory: not in a read, nor in a slot of an older release."""
+
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises in a read."""
 
@@ -280,9 +288,17 @@ class Effects(Protocol):
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
 
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """Return whether an instance is a deleted member of this object's group."""
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """Return a deep copy of a value of this object, in which replicated objects remain themselves."""
+
 
 class ReadOnlyEffects:
     """Implements ``wait_queue.Effects`` for code that may change nothing: every change raises TypeError."""
+
+    may_tidy = False
 
     def __init__(self, effects: Effects) -> None:
         self._effects = effects
@@ -348,6 +364,14 @@ class ReadOnlyEffects:
     def describe(self, session: int) -> str:
         """See ``Effects``."""
         return self._effects.describe(session)
+
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """See ``Effects``."""
+        return self._effects.is_deleted(object_id, instance)
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """See ``Effects``."""
+        return self._effects.copy(object_id, value)
 
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")

@@ -15,6 +15,7 @@ from concoord_ray.threadingobject.locks import (
     DRWLock,
 )
 from concoord_ray.threadingobject.queues import DLifoQueue, DPriorityQueue, DQueue
+from concoord_ray.threadingobject.rate_limiter import DRateLimiter
 from concoord_ray.threadingobject.semaphores import DBoundedSemaphore, DSemaphore
 
 __all__ = [
@@ -30,6 +31,7 @@ __all__ = [
     "DQueue",
     "DRLock",
     "DRWLock",
+    "DRateLimiter",
     "DSemaphore",
 ]
 

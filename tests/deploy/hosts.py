@@ -35,13 +35,12 @@ def require(*programs: str) -> None:
         pytest.skip(f"install {', '.join(missing)}")
 
 
-def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = "true", python: str = "") -> None:
+def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = "true") -> None:
     """Run a module's function on the first host. Skip the test if the command ``needs`` fails in such a host."""
     require("setpriv", "unshare", "nsenter", "ip")
     tried = subprocess.run([*_UNSHARE, "sh", "-c", needs], capture_output=True, text=True, timeout=60, check=False)
     if tried.returncode:
         pytest.skip(f"this machine allows no such hosts: {tried.stderr.strip()}")
-    python = python or sys.executable
     script = f"""
         mount --bind "$1" {OWN}
         ip link set lo up
@@ -62,7 +61,7 @@ def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = 
         "RAY_worker_niceness": "0",  # By default, every other process of the machine comes before Ray's workers.
         "RES_OPTIONS": "attempts:0",  # There is no name server to wait for.
     }
-    command = [*_UNSHARE, "sh", "-ec", script, "sh", str(directory), python]
+    command = [*_UNSHARE, "sh", "-ec", script, "sh", str(directory), sys.executable]
     code = subprocess.call(
         command, cwd=ROOT, env=variables, stdin=subprocess.DEVNULL, start_new_session=True, timeout=800
     )

@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -61,6 +62,8 @@ def network(tmp_path: Path) -> Iterator[Network]:
     cache = subprocess.check_output([sys.executable, "-m", "pip", "cache", "dir"], text=True).strip()
     backend = f"python -m pip download --quiet --dest ~/{SOFTWARE}/packages hatchling"
     setup = "\n".join(["set -e", *CONFIG["setup_commands"], backend])
+    if outer := os.environ.get("TESTS_OUTER_NETWORK"):
+        setup = shlex.join(["nsenter", f"--net={outer}", "bash", "-c", setup])
     run_at_home(image, setup, {**os.environ, "PIP_CACHE_DIR": cache}, PATIENCE_S)
     settings = image / ".config" / "pip" / "pip.conf"
     settings.parent.mkdir(parents=True)

@@ -24,7 +24,7 @@ from tests.rsm.restored import RestoredLog
 
 FOLDER = Path(__file__).parent
 SHIPPED = sorted(set(objects.__all__) - {"Dict"})
-_ARGUMENTS: dict[str, tuple[Any, ...]] = {"Barrier": (2,), "CountDownLatch": (1,)}
+_ARGUMENTS: dict[str, tuple[Any, ...]] = {"Barrier": (2,), "CountDownLatch": (1,), "RateLimiter": (1,)}
 
 
 def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> int:
@@ -63,6 +63,8 @@ def first_half() -> tuple[Client, dict[str, int]]:
     holder.call(ids["Counter"], "increment", 41)
     holder.call(ids["Map"], "set", "a", [1, (2.5, None)], 3600)
     holder.call(ids["jobs"], "add", app.Key(1), app.State.DONE)
+    for name in ("Map", "AtomicLong", "AtomicReference"):
+        holder.call(ids[name], "version")
     holder.call(ids["jobs"], "acquire")
     waiter.park(ids["jobs"], "wait")
     return holder, ids

@@ -27,10 +27,7 @@ from tests.integration.members import leader
 from tests.integration.nodes import SMALL_HEAD, Node, Nodes, can_mount
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(620)]
-
-#: More notice than Ray's 30 s, for a busy machine. A node ends as soon as it is empty.
-LONG_NOTICE = {"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "80"}
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
 
 
 def say(text: str) -> None:
@@ -89,13 +86,14 @@ def ids(*nodes: Node) -> set[str]:
     return {node.id for node in nodes}
 
 
-def test_every_worker_is_replaced_while_clients_call() -> None:
-    run_apart(rolling_replacement, "1", timeout_s=600)
+@pytest.mark.parametrize("kept_in", ["memory", "disk"])
+def test_every_worker_is_replaced_while_clients_call(kept_in: str) -> None:
+    run_apart(rolling_replacement, "1", kept_in, timeout_s=600)
 
 
 def rolling_replacement(rounds: str, names: str = "memory,disk", how: str = "delete") -> None:
     """Each node ends before its replacement joins, and takes its disk with it."""
-    with Nodes(SMALL_HEAD, LONG_NOTICE) as cluster:
+    with Nodes(SMALL_HEAD) as cluster:
         workers = [cluster.add() for _ in range(3)]
         for name in names.split(","):
             concoord.init(name, storage=cluster.storage if name == "disk" else None)
@@ -156,7 +154,7 @@ def test_a_majority_of_the_nodes_is_drained_at_once() -> None:
 
 def two_drains() -> None:
     """The spares are in the zones of the drained nodes; the head has room, but is not selected."""
-    with Nodes(["--labels=zone=h"], LONG_NOTICE) as cluster:
+    with Nodes(["--labels=zone=h"]) as cluster:
         workers = [cluster.add(f"--labels=zone={zone}") for zone in "aabbc"]
         with pytest.raises(concoord.ConfigurationError, match=r"label_selector=.*0 of 6 do"):
             concoord.init(label_selector={"zone": "z"}, timeout_s=1)
@@ -225,7 +223,7 @@ def node_without_members() -> None:
     def has_gateway() -> bool:
         return any(name.endswith(worker.id) for name in actors.all_names("default"))
 
-    with Nodes(["--labels=zone=h"], LONG_NOTICE) as cluster:
+    with Nodes(["--labels=zone=h"]) as cluster:
         concoord.init(acceptors=1, replicas=1, label_selector={"zone": "h"})
         counter = concoord.Counter.options(name="counter").remote()
         worker = cluster.add(f"--memory={1 << 28}")
@@ -233,6 +231,7 @@ def node_without_members() -> None:
         task = ray.remote(count).options(num_cpus=0, memory=1 << 28, scheduling_strategy=there)
         for expected in (1, 2):
             assert ray.get(task.remote(counter, None), timeout=120) == expected
+            assert [each.node_id for each in concoord.status().gateways].count(cluster.head.id) <= 1
             say("a task that has all of the node's memory has ended")
             until(lambda: not has_gateway())
             say("its gateway has retired")

@@ -113,9 +113,9 @@ def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
     small, large, failed = own.new(), own.new(), own.new()
     reading = read.remote([small, large])
     assert ray.wait([small], timeout=0.1) == ([], [small])
-    own.resolve(small, "known")
-    own.resolve(large, bytes(2 << 20))
-    own.resolve(failed, ray.exceptions.RayTaskError("method", "why", ValueError("why")))
+    own.resolve(small.binary(), "known")
+    own.resolve(large.binary(), bytes(2 << 20))
+    own.resolve(failed.binary(), ray.exceptions.RayTaskError("method", "why", ValueError("why")))
     assert ray.get(small, timeout=60) == "known"
     del small, large
     assert ray.get(reading, timeout=60) == [5, 2 << 20]

@@ -159,7 +159,7 @@ def test_a_cancelled_release_still_releases(ensemble: concoord.Ensemble) -> None
     lock = concoord.Lock.remote()
     for round_ in range(6):
         token = lock.acquire_fenced.remote()
-        ref = lock.release.remote() if round_ % 2 else lock.release.remote(token=token)
+        ref = lock.release.remote() if round_ % 2 else lock.release.remote(token=token)  # type: ignore[call-overload]
         ray.cancel(ref)
         assert ray.get(token, timeout=60)  # Else the lock might be free because it has not been acquired yet.
         until(lambda: not lock.locked())

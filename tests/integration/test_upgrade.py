@@ -150,7 +150,7 @@ def test_old_handles_reach_the_new_methods() -> None:
 
 @pytest.mark.usefixtures("ensemble")
 def test_stored_handles_stay_alive_or_are_refused() -> None:
-    table = concoord.Map.remote()
+    table: Any = concoord.Map.remote()
     table.set("c", concoord.Counter.remote())
     witness = concoord.Counter.remote().concoord_reference()[1]
     client = table.concoord_attachment().client

@@ -182,18 +182,6 @@ def test_a_map_refuses_a_time_to_live_that_is_not_positive(ttl: float) -> None:
     assert story.read("size") == 0
 
 
-def test_each_write_of_a_map_drops_a_few_expired_entries() -> None:
-    story = Story(Map, {n: n for n in range(1000)}, ttl=10)
-    instance = story.log.executors[0]._objects.instances()[0][1]
-    story.log.pass_time(20)
-    kept = []
-    for n in range(200):
-        story.call("x", "set", "a", n)
-        kept.append(len(instance._items))
-    assert max(before - after for before, after in zip([1001, *kept], kept, strict=False)) <= 8
-    assert (kept[-1], len(instance._expiry)) == (1, 0)
-
-
 def test_a_map_entry_that_is_written_often_takes_no_more_memory() -> None:
     story = Story(Map)
     for n in range(100):

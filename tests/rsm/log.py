@@ -90,7 +90,9 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded))
+        batch = encode_message(
+            Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded, applied_below=0)
+        )
         outcomes = []
         for executor in self.executors:
             executor.apply(self._slot, batch)

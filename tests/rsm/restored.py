@@ -19,7 +19,7 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries))
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, applied_below=0))
         outcomes = []
         for executor in self.executors:
             executor.apply(len(self.batches), batch)

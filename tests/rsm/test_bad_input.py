@@ -139,8 +139,8 @@ class Runner:
     def recursed(self) -> None:
         self.recurse()
 
-    async def later(self) -> None:
-        self.count += 1
+    async def later(self) -> Any:
+        return self.later()
 
     def steps(self) -> Any:
         yield self.count
@@ -274,7 +274,7 @@ def test_unpickling_a_result_cannot_end_the_process() -> None:
 def test_coroutines_and_generators_are_refused_as_results() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert "async" in str(error(ask(lambda: None, "later")))
+        assert "await it" in str(error(ask(lambda: None, "later")))
         gc.collect()
     assert "generator" in str(error(ask(lambda: None, "steps")))
 

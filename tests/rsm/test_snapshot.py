@@ -171,7 +171,7 @@ def test_ids_and_tokens_continue_after_a_restore() -> None:
     assert [result(reply) for reply in log.decide(opening)] == [client.session]
     assert log.open().session == client.session + 1
     assert refused(client.ask(creation(Lock, name="lock"))) == "ObjectExists"
-    assert client.create(Register) == lock + 1
+    assert client.create(Register) == lock + 2  # The refused creation has taken an id too.
     assert client.call(lock, "force_release") is True
     assert client.call(lock, "acquire_fenced") == token + 2
     assert len({client.call(register, "draw") for _ in range(3)}) == 3
@@ -257,7 +257,15 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
 def test_snapshots_contain_all_state_of_the_executor() -> None:
     given = {"_ensemble", "_config", "_max_payload_bytes", "_few_bytes", "_first_token"}
     passing = {"_applied", "_draws", "_may_have_timers", "_refusing", "_stamped_slot"}
-    passing |= {"_frozen_with_holders", "unreadable", "_has_user_code", "_is_legacy", "_marker"}
+    passing |= {
+        "_frozen_with_holders",
+        "unreadable",
+        "_has_user_code",
+        "_is_legacy",
+        "_deletions",
+        "_parked_in",
+        "_marker",
+    }
     assert set(vars(Executor("here"))) == set(STATE) - {"quarantine_state"} | {"_quarantines"} | given | passing
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from concoord_ray.rsm.command import Cancel, CloseSession, EndTask, Outcome, Reply
 from tests.rsm.log import Client, Log, calling, error, refused, result
+from tests.rsm.restored import AlwaysRestoredLog
 
 
 def outcome(reply: Reply) -> Any:
@@ -109,3 +110,9 @@ class Story:
         found = {names[r.session]: result(r) for r in replies if self._seqs.get(names[r.session]) == r.seq}
         assert len(found) == len(replies) - (but is not None)
         return found
+
+
+class RestoredStory(Story):
+    """A story in which one replica is restored from a snapshot before every slot."""
+
+    make_log = AlwaysRestoredLog

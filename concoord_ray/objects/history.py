@@ -1,0 +1,164 @@
+"""The recent changes of an object, and the calls that wait for the next; after etcd's watch.
+
+Invariants: versions count up from 1 without gaps; the changes from version 1 on add up to the object's contents; a
+reader gets every change after its version, or ``HistoryLost``; the changes of the latest write are never dropped.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from concoord_ray.errors import HistoryLost
+from concoord_ray.rsm.context import current
+from concoord_ray.rsm.methods import OnlyByHandle, blocking, in_caller
+from concoord_ray.rsm.wait_queue import Primitive, Waiter, WaitQueue
+from concoord_ray.threadingobject.arguments import wait_timeout_s, whole_number
+
+if TYPE_CHECKING:
+    from concoord_ray.client.watch import Watch
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_DEFAULT_WRITES = 1000
+#: A write counts as the size of its arguments in the log, on which replicas agree, and some more for each change.
+_MAX_BYTES = 32 << 20
+_CHANGE_BYTES = 200
+_CHANGES_PER_REPLY = 100
+
+
+@dataclass(frozen=True)
+class Change(Generic[K, V]):
+    """One change of a ``Map`` or an ``AtomicReference``."""
+
+    #: One more than that of the object's previous change. ``watch(after=version)`` resumes here.
+    version: int
+    #: None for an ``AtomicReference``.
+    key: K
+    #: The new value; None if the entry is deleted.
+    value: V | None
+    #: Whether the entry was removed, or has expired.
+    deleted: bool = False
+
+
+@dataclass
+class _Write:
+    """The changes that one call, or one expiry, has made."""
+
+    #: Session, seq and time.
+    call: tuple[int, int, int]
+    size_bytes: int
+    changes: int = 0
+
+
+class History(Primitive):
+    """The changes of the last ``max_writes`` writes of one object."""
+
+    def __init__(self) -> None:
+        self.version = 0
+        self.max_writes = _DEFAULT_WRITES
+        self._changes: dict[int, Change[Any, Any]] = {}
+        self._writes: deque[_Write] = deque()
+        self._size_bytes = 0
+        self._queue = WaitQueue()
+
+    def add(self, key: Any, value: Any, *, deleted: bool = False) -> None:
+        """Record a change, and answer the waiting calls with it."""
+        context = current()
+        call = context.session, context.seq, context.effects.time_ns
+        if not self._writes or self._writes[-1].call != call:
+            self._writes.append(_Write(call, context.argument_bytes))
+            self._size_bytes += context.argument_bytes
+        self._writes[-1].changes += 1
+        self.version += 1
+        change = self._changes[self.version] = Change(self.version, key, value, deleted)
+        self.trim()
+        while (waiter := self._queue.pop()) is not None:
+            self._queue.wake(waiter, [change])
+
+    def trim(self) -> None:
+        """Drop the oldest writes that are beyond the bounds."""
+        while len(self._writes) > 1 and (
+            len(self._writes) > self.max_writes or self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
+        ):
+            oldest = self._writes.popleft()
+            self._size_bytes -= oldest.size_bytes
+            for _ in range(oldest.changes):
+                del self._changes[self.version - len(self._changes) + 1]
+
+    def protect_latest(self) -> None:
+        """Keep a copy of the latest value, which is about to be changed in place."""
+        latest = self._changes[self.version]
+        self._changes[self.version] = replace(latest, value=current().effects.copy(self.object_id, latest.value))
+
+    def after(self, version: int, timeout_s: float | None) -> list[Change[Any, Any]]:
+        """Return the next changes after a version, or PARKED to be returned."""
+        earliest = self.version - len(self._changes)
+        if not earliest <= version <= self.version:
+            why = "This reader has fallen behind; keep_history() keeps more"
+            if version > self.version:
+                why = "That version is of another object, or from before a recovery"
+            raise HistoryLost(
+                f"The changes after version {version} are not available, only those after versions {earliest} to "
+                f"{self.version}. {why}. Call watch() without a version, then read the object's contents again."
+            )
+        if version == self.version and timeout_s != 0:
+            parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s)
+            return parked
+        return [self._changes[each] for each in range(version + 1, self.version + 1)[:_CHANGES_PER_REPLY]]
+
+    def queues(self) -> Iterable[WaitQueue]:
+        """See ``Primitive``."""
+        return (self._queue,)
+
+    def timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
+        """See ``Primitive``."""
+        return []
+
+
+class Watchable(Generic[K, V]):
+    """Base of objects that can be watched. The first call of one of these methods starts the object's history."""
+
+    _history: History | None = None
+
+    @in_caller
+    def watch(self, after: int | None = None, *, timeout: float | None = None) -> Watch[K, V]:
+        """Return an iterator, for ``for`` and ``async for``, over the changes from now on, or ``after`` a version.
+
+        It yields each ``Change`` once and in order, across changes of leader. It raises HistoryLost if the next one is
+        no longer kept, and CallTimeout after ``timeout`` seconds without one. Errors do not move it, so a retry is
+        safe. An object's history begins at its first watch, with one change for each value that it has then.
+        """
+        raise OnlyByHandle
+
+    @blocking
+    def changes(self, after: int, timeout: float | None = None) -> list[Change[K, V]]:
+        """Wait for changes ``after`` a version, and return up to 100; none after ``timeout`` seconds. See ``watch``."""
+        return self._watched().after(whole_number(after, "after"), wait_timeout_s(timeout))
+
+    def version(self) -> int:
+        """Return the version of the latest change, for ``watch(after=...)``."""
+        return self._watched().version
+
+    def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
+        """Keep the changes of so many calls for readers that are behind; of fewer, if their arguments exceed 32 MB."""
+        if whole_number(writes, "writes") < 1:
+            raise ValueError(f"writes={writes!r}: give one or more")
+        self._watched().max_writes = writes
+        self._watched().trim()
+
+    @abstractmethod
+    def _contents(self) -> Iterable[tuple[K, V]]:
+        """Return the keys and values with which the history begins."""
+
+    def _watched(self) -> History:
+        if self._history is None:
+            current().effects.changing()
+            self._history = History()
+            for key, value in self._contents():
+                self._history.add(key, value)
+        return self._history

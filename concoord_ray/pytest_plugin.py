@@ -1,0 +1,38 @@
+"""The fixtures that pytest finds wherever this package is installed. Ray is imported only when a test uses one."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from concoord_ray.ensemble import Ensemble
+    from concoord_ray.testing import Faults, SharedEnsembles
+
+
+@pytest.fixture(scope="session")
+def _concoord_shared() -> Iterator[SharedEnsembles]:
+    from concoord_ray.testing import SharedEnsembles  # noqa: PLC0415
+
+    with contextlib.closing(SharedEnsembles()) as shared:
+        yield shared
+
+
+@pytest.fixture
+def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:
+    """An ensemble without objects, which is the default one during the test, also in its tasks and actors."""
+    with _concoord_shared.lend(3 if "concoord_faults" in request.fixturenames else 1) as ensemble:
+        yield ensemble
+
+
+@pytest.fixture
+def concoord_faults(concoord_ensemble: Ensemble) -> Faults:
+    """The same with three acceptors and replicas, and ``kill_leader()``, ``kill_acceptor()``, ``expire_session()``."""
+    from concoord_ray.testing import Faults  # noqa: PLC0415
+
+    if concoord_ensemble.config.replicas == 1:
+        pytest.fail("concoord_faults was requested too late: name it among the test's parameters.")
+    return Faults(concoord_ensemble)

@@ -1,0 +1,35 @@
+"""Work through a queue that outlives its consumers: the job of one that crashes goes to another."""
+
+import contextlib
+import os
+import time
+
+import ray
+from ray.exceptions import WorkerCrashedError
+
+import concoord_ray as concoord
+
+
+@ray.remote(max_retries=0)
+def consume(jobs: concoord.Queue[int], results: concoord.Map[int, int], crashes: bool) -> None:
+    with contextlib.suppress(concoord.ShutDown):
+        while True:
+            job = jobs.get()
+            if crashes:
+                os._exit(1)
+            time.sleep(0.2)
+            results[job] = job * job  # A job may run twice, so storing its result is safe to repeat.
+            jobs.task_done()
+
+
+jobs = concoord.Queue[int].remote(redeliver=True)  # With options(name=...) it outlives this program too.
+results = concoord.Map[int, int].remote()
+jobs.put_many(range(20))
+jobs.shutdown()  # Consumers end when all jobs are done.
+
+try:
+    ray.get(consume.remote(jobs, results, True))
+except WorkerCrashedError:
+    print("a consumer has crashed in the middle of a job")
+ray.get([consume.remote(jobs, results, False) for _ in range(2)])
+print(f"{len(results)} of 20 jobs are done")

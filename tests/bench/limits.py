@@ -1,0 +1,215 @@
+"""``python -m tests.bench.limits [PART ...]``: the figures of docs/limits.md. Linux only; about five minutes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import ray
+import uvloop
+
+import concoord_ray as concoord
+from concoord_ray.client.calls import unpack
+from concoord_ray.client.client import Hints
+from concoord_ray.client.leader_client import LeaderClient
+from concoord_ray.client.session import ClientSession, Ending
+from concoord_ray.cluster import actors
+from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.rsm.command import Call, Kept, Request
+from concoord_ray.testing import Faults
+from tests.integration.machines import with_descendants
+from tests.integration.waiting import until
+
+_MEASURE_S = 3.0
+
+
+def _cpu_s(pids: Iterable[int | None]) -> float:
+    """Return the CPU time of processes and their children."""
+    stats = [Path(f"/proc/{each}/stat").read_text() for pid in pids if pid for each in with_descendants(pid)]
+    return sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:15]) / 100
+
+
+def _load(pids: list[int | None]) -> str:
+    before_s = _cpu_s(pids)
+    time.sleep(2 * _MEASURE_S)
+    return f"{(_cpu_s(pids) - before_s) / (2 * _MEASURE_S):.1%} of a core"
+
+
+def _leader() -> int:
+    leader = Faults(concoord.init()).wait_ready().leader
+    assert leader is not None
+    return leader.pid or sys.exit("the leader has no pid")
+
+
+def _memory_mb(pid: int) -> int:
+    """Return the memory of a process and its children, with shared pages counted once."""
+    texts = [Path(f"/proc/{each}/smaps_rollup").read_text() for each in with_descendants(pid)]
+    return sum(int(text.partition("Pss:")[2].split()[0]) for text in texts) // 1000
+
+
+def _failover(counter: concoord.Counter) -> str:
+    os.kill(_leader(), signal.SIGKILL)
+    began_s = time.monotonic()
+    counter.increment()
+    answered_s = time.monotonic()
+    _leader()
+    return f"failover {answered_s - began_s:.2f} s, full strength after {time.monotonic() - began_s:.1f} s"
+
+
+def _per_second(call: Callable[[], object]) -> int:
+    began_s, count = time.monotonic(), 0
+    while time.monotonic() < began_s + _MEASURE_S:
+        call()
+        count += 1
+    return round(count / (time.monotonic() - began_s))
+
+
+def _concurrently(call: Callable[[int], Awaitable[object]], numbers: range, at_once: int = 100) -> int:
+    """Make a call for each number, and return the calls a second."""
+    left, began_s = iter(numbers), time.monotonic()
+
+    async def work() -> None:
+        for number in left:
+            await call(number)
+
+    async def everything() -> None:
+        await asyncio.gather(*(work() for _ in range(at_once)))
+
+    asyncio.run(everything())
+    return round(len(numbers) / (time.monotonic() - began_s))
+
+
+def idle() -> None:
+    _leader()
+    time.sleep(_MEASURE_S)
+    status, reconciler = concoord.status(), actors.find_actor(attachment_to("default").plan.reconciler_name)
+    pids = [each.pid for each in (*status.replicas, *status.acceptors, *status.registries, *status.gateways)]
+    pids.append(ray.get(reconciler.__ray_call__.remote(lambda _: os.getpid())))
+    print(f"idle: all members {_load(pids)}, {sum(_memory_mb(pid) for pid in pids if pid)} MB")
+    print(f"idle: the leader {_load([_leader()])}")
+
+
+def sizes() -> None:
+    def measure(data: bytes, calls: int) -> str:
+        alone = _per_second(lambda: value.set(data))
+        return f"{alone}/s one at a time, {_concurrently(lambda _: value.set.aio(data), range(calls))}/s 100 at once"
+
+    value = concoord.AtomicReference.remote()
+    for size, calls in ((10, 30_000), (1000, 30_000), (100_000, 2000), (1_000_000, 300)):
+        print(f"{size} bytes: {measure(bytes(size), calls)}")
+
+
+def _from_processes(methods: list[Any]) -> int:
+    class Caller:
+        def measure(self, method: Any) -> int:
+            return _per_second(method())
+
+    actor: Any = ray.remote(num_cpus=0)(Caller)
+    callers = [(actor.remote(), method) for method in methods]
+    rounds = [sum(ray.get([caller.measure.remote(method) for caller, method in callers])) for _ in range(2)]
+    return int(rounds[-1])
+
+
+def processes() -> None:
+    counter, leader = concoord.Counter.options(name="hits").remote(), _leader()
+    for count in (1, 2, 4, 8, 16):
+        before, before_s = counter.getvalue(), _cpu_s([leader])
+        rate = _from_processes([lambda: counter.increment] * count)
+        cost_us = (_cpu_s([leader]) - before_s) / (counter.getvalue() - before) * 1e6
+        print(f"{count} processes: {rate}/s, {cost_us:.0f} us of the leader's CPU for each")
+
+
+def ensembles() -> None:
+    class Slow:
+        def run(self) -> None:
+            sum(range(200_000))
+
+    for name in ("a", "b"):  # With three replicas each, two cores would be full with one ensemble.
+        concoord.init(name, acceptors=1, replicas=1)
+    for names in ("aaaa", "abab"):
+        made = [concoord.replicated(Slow).options(ensemble=name).remote() for name in names]
+        print(f"{len(set(names))} ensembles: {_from_processes([lambda each=each: each.run for each in made])}/s")
+    for name in ("a", "b"):
+        concoord.shutdown(name)
+
+
+class _Sessions(LeaderClient):
+    """The connections of one client with many sessions, each of which has one waiting call."""
+
+    def __init__(self, count: int, wait: Call) -> None:
+        client, now_s = attachment_to("default").client, time.monotonic()
+        super().__init__(client.boot, None, Hints(client))
+        self._wait, self._ticks = wait, secrets.randbelow(10)
+        self._open: dict[int, ClientSession] = {}
+        self._opening = {
+            nonce: ClientSession(self.requests, client.boot.config, nonce=nonce, description="bench", now_s=now_s)
+            for nonce in (secrets.randbits(62) for _ in range(count))
+        }
+        for session in self._opening.values():
+            session.open(now_s)
+
+    def ended(self, ending: Ending) -> None:
+        session = self._open[unpack(ending)] = self._opening.pop(ending.seq)
+        session.opened(unpack(ending))
+        self.requests.submit(Request(session.entry(self._wait)), time.monotonic())
+
+    def kept(self, message: Kept) -> None:
+        if message.session:
+            self._open[message.session].kept(message)
+
+    def tick(self, now_s: float) -> None:
+        self._ticks += 1
+        for session in self._open.values() if self._ticks % 10 == 0 else ():
+            session.tick(now_s)
+        super().tick(now_s)
+
+
+def sessions() -> None:
+    async def hold(clients: int, each: int, event: concoord.Event) -> None:
+        event.is_set()  # This process learns the directory.
+        made = [_Sessions(each, Call(event.concoord_reference()[1], "wait", "1", b"")) for _ in range(clients)]
+        for client in made:
+            await client.start()
+            await asyncio.sleep(0.005)
+        await asyncio.sleep(600)
+
+    def measure(clients: int, each: int) -> None:
+        task = ray.remote(lambda: uvloop.run(hold(clients, each, event))).options(max_retries=0).remote()
+        until(lambda: concoord.ps().n_waiting == clients * each)
+        print(f"{clients} x {each} sessions: the leader {_load([_leader()])}, {_failover(counter)}")
+        assert concoord.ps().n_waiting == clients * each
+        ray.cancel(task, force=True)
+        until(lambda: not concoord.ps().n_waiting)
+
+    counter, event = concoord.Counter.remote(), concoord.Event.options(name="never").remote()
+    for clients, each in ((100, 1), (1000, 1), (100, 10), (100, 100)):
+        measure(clients, each)
+
+
+def objects() -> None:
+    counter, made = concoord.Counter.remote(), 0
+    for count in (1000, 10_000, 100_000):
+        rate = _concurrently(lambda n: concoord.Lock.options(name=f"lock-{n}").aio(), range(made, count))
+        made, calls = count, _per_second(counter.increment)
+        time.sleep(_MEASURE_S)
+        print(f"{count} locks: {rate}/s created, {calls} calls/s, {_memory_mb(_leader())} MB, {_failover(counter)}")
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (idle, sizes, processes, ensembles, sessions, objects)}
+    ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
+    for name in sys.argv[1:] or parts:
+        concoord.init()
+        parts[name]()
+        concoord.shutdown()
+
+
+if __name__ == "__main__":
+    main()

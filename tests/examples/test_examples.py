@@ -1,0 +1,41 @@
+"""Each example runs in an empty directory, while the leader is killed again and again. See ``make examples``."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.testing import Faults
+from tests.integration.drivers import ROOT, Drivers
+
+EXPECTED = {
+    "data_connection_cap": "1000 rows stored over at most [12] connections",
+    "feature_flags": "price: 70.*price: 100",
+    "fenced_singleton": "leader writes: True.*successor writes: True.*deposed leader writes: False",
+    "serve_rate_limit": "100 requests .* within the limit: True",
+    "transfer": "alice: 800, bob: 1200",
+    "tune_best_result": r"best: \(0.1, \{'x': 3\}\)",
+    "work_queue": "has crashed.*20 of 20 jobs are done",
+}
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.stem)
+def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faults, tmp_path: Path) -> None:
+    assert f"(examples/{example.name})" in (ROOT / "README.md").read_text(encoding="utf-8")
+    shutil.copy(example, tmp_path)
+    concoord_faults.wait_ready()
+    with ThreadPoolExecutor(1) as pool, Drivers(ray.get_runtime_context().gcs_address) as drivers:
+        running, kills = pool.submit(drivers.process(example.name, cwd=tmp_path).finish, 200), 0
+        while wait([running], timeout=3 if kills else 0.2).not_done:
+            if concoord.ps().n_objects:
+                concoord_faults.kill_leader()
+                kills += 1
+        assert re.search(EXPECTED[example.stem], " ".join(running.result()))
+    assert kills

@@ -1,0 +1,94 @@
+"""Watchers get every change once and in order, or are told that they have fallen behind."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from concoord_ray import CallTimeout, Change, HistoryLost
+from concoord_ray.objects import AtomicLong, AtomicReference, Map, history
+from tests.local import local_ensemble
+from tests.threadingobject.calls import RestoredStory, Story
+
+KEYS, VALUES = st.sampled_from("abc"), st.integers(0, 2)
+WRITES = st.one_of(
+    st.tuples(st.sampled_from(["put", "put_if_absent", "setdefault", "replace"]), KEYS, VALUES, st.integers(1, 5)),
+    st.tuples(st.sampled_from(["set", "pop", "remove_if_same"]), KEYS, VALUES),
+    st.tuples(st.just("update"), st.dictionaries(KEYS, VALUES)),
+    st.just(("clear",)),
+)
+
+
+@settings(max_examples=25)
+@given(st.lists(WRITES, max_size=8))
+def test_the_changes_add_up_to_the_map(writes: list[tuple[Any, ...]]) -> None:
+    story = RestoredStory(Map, {"a": 9})
+    copy: dict[str, int] = {}
+    version = 0
+    for write in writes:
+        story.call("writer", *write)
+        story.passes(1)
+        for change in story.call("reader", "changes", version, 0):
+            version += 1
+            assert change.version == version
+            if change.deleted:
+                del copy[change.key]
+            else:
+                copy[change.key] = change.value
+        assert list(copy.items()) == story.read("items")
+
+
+def test_waiting_readers_wake_for_writes_expiries_and_their_timeouts() -> None:
+    story = RestoredStory(Map)
+    for reader in "ab":
+        story.waits(reader, "changes", 0)
+    assert story.wakes("c", "set", "k", 1, ttl=5) == {reader: [Change(1, "k", 1)] for reader in "ab"}
+    story.waits("a", "changes", 1)
+    story.waits("b", "changes", 1, timeout=1)
+    assert [story.passes(1), story.passes(4)] == [{"b": []}, {"a": [Change(2, "k", None, deleted=True)]}]
+
+
+def test_history_is_bounded_by_writes_and_bytes_but_has_all_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = Story(Map)
+    story.call("a", "keep_history", 2)
+    for n in range(3):
+        story.call("a", "set", "k", n)
+    assert [each.value for each in story.call("a", "changes", 1)] == [1, 2]
+    monkeypatch.setattr(history, "_MAX_BYTES", 10_000)
+    story.call("a", "update", dict.fromkeys("xyz", bytes(20_000)))
+    assert [each.key for each in story.call("a", "changes", 3)] == list("xyz")
+    for version, why in ((2, "fallen behind"), (7, "another object")):
+        error = story.fails("a", "changes", version)
+        assert (type(error), why in str(error)) == (HistoryLost, True)
+
+
+def test_a_change_in_place_does_not_rewrite_history() -> None:
+    story = RestoredStory(AtomicReference, [1])
+    story.call("a", "version")
+    story.call("a", "alter_and_get", lambda items: items.append(2) or items)
+    assert [each.value for each in story.call("a", "changes", 0)] == [[1], [1, 2]]
+
+
+def test_a_watch_starts_when_it_is_made_and_goes_on_after_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def follow(number: Any) -> None:
+        changes = await number.watch.aio()
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(anext(changes), 0.01)
+        await number.set.aio(9)
+        assert (await anext(changes)).value == 9
+
+    with local_ensemble(monkeypatch) as here:
+        number = here.make(AtomicLong, 5)
+        changes = number.watch(timeout=0)
+        with pytest.raises(CallTimeout):
+            next(changes)
+        number.add_and_get(1)
+        number.compare_and_set(0, 1)
+        number.compare_and_set(6, 7)
+        assert next(changes).value == 6
+        assert next(number.watch(changes.version)).value == 7
+        asyncio.run(follow(number))

@@ -1,0 +1,26 @@
+"""mypy and pyright check users' code as the documentation says."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.test_documents import README, ROOT, blocks
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "checker", [("mypy", "--strict"), ("pyright", "--pythonpath", sys.executable)], ids=["mypy", "pyright"]
+)
+def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
+    (tmp_path / "readme.py").write_text("\n".join(blocks("python", README)))
+    for source in ("tests/types/uses.py", "examples/transfer.py", "examples/work_queue.py"):
+        shutil.copy(ROOT / source, tmp_path)
+    command = [sys.executable, "-m", *checker, "."]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

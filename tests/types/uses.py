@@ -1,0 +1,78 @@
+"""What type checkers accept and refuse. A needless ``ignore`` is an error for both, so each such line must fail."""
+
+# pyright: reportUnnecessaryTypeIgnoreComment=error
+
+import ray
+from typing_extensions import assert_type
+
+import concoord_ray as concoord
+
+
+@concoord.replicated(namespace="bank")
+class Account(concoord.Typed):
+    def __init__(self, balance: int = 0) -> None:
+        self._balance = balance
+
+    @concoord.method
+    def deposit(self, amount: int) -> int:
+        self._balance += amount
+        return self._balance
+
+    @concoord.method
+    @concoord.when(lambda self: self._balance)
+    async def empty_into(self, other: "Account") -> str:
+        return str(other.deposit(self._balance))
+
+
+async def own_classes() -> None:
+    account = assert_type(Account.options(name="a", get_if_exists=True).remote(100), Account)
+    assert_type(await Account.aio(balance=1), Account)
+    assert_type(concoord.get("a", Account), Account)
+    assert_type(account.deposit(1), int)
+    assert_type(await account.deposit.aio(1), int)
+    assert_type(ray.get(account.deposit.options(timeout=1).remote(1)), int)
+    assert_type(ray.get(account.deposit.remote(account.deposit.remote(1))), int)
+    assert_type(account.empty_into(Account.remote()), str)
+    assert_type(Account.__wrapped__(1).deposit(1), int)
+    concoord.delete(account)
+
+    Account.remote("100")  # type: ignore[arg-type]
+    Account.options(name="a").remote("100")  # type: ignore[arg-type]
+    Account.options(nmae="a")  # type: ignore[call-arg]
+    account.depsit(1)  # type: ignore[attr-defined]
+    account.deposit("1")  # type: ignore[arg-type]
+    account.deposit.remote("1")  # type: ignore[call-overload]
+    await account.deposit.aio()  # type: ignore[call-arg]
+
+
+def locks() -> None:
+    lock = assert_type(concoord.Lock.remote(), concoord.Lock)
+    with concoord.get("lock", concoord.RLock) as token:
+        assert_type(token, int)
+    assert_type(ray.get(lock.acquire.remote(timeout=1)), bool)
+    assert_type(concoord.RateLimiter.remote(rate=20).acquire(n=1), bool)
+
+    lock.aquire()  # type: ignore[operator]
+    lock.aquire.remote()  # type: ignore[attr-defined]
+    lock.acquire.remote(nonsense=1)  # type: ignore[call-overload]
+    concoord.Semaphore.remote("4")  # type: ignore[arg-type]
+
+
+async def containers() -> None:
+    flags = concoord.Map[str, int].options(name="flags").remote()
+    assert_type(flags["a"], int)
+    assert_type(flags.get("a"), int | None)
+    assert_type(flags.get("a", 0), int)
+    assert_type(ray.get(flags.keys.remote()), list[str])
+    async for change in flags.watch():
+        assert_type(change.value, int | None)
+    jobs = concoord.get("jobs", concoord.LifoQueue[bytes])
+    assert_type(await jobs.get.aio(), bytes)
+    assert_type(concoord.AtomicLong.remote().get(), int)
+    concoord.Queue.remote().put(object())
+
+    flags.set("a", "b")  # type: ignore[arg-type]
+    flags[1] = 1  # type: ignore[index]
+    jobs.put.remote("text")  # type: ignore[call-overload]
+    concoord.Set[int].remote().add("a")  # type: ignore[arg-type]
+    concoord.AtomicReference[str].remote("a").set(1)  # type: ignore[arg-type]
