@@ -55,10 +55,25 @@ _HARMLESS_MODULES, _BUILTINS, _SPECIAL = (
 )
 #: This package's modules for replicated classes, by their names here and in ConCoord.
 _OUR_MODULES = re.compile(
-    r"(concoord|concoord_ray)(\.(object|objects|threadingobject|errors|rsm\.(context|inspection|methods|wait_queue))(\..*)?)?"
+    r"(concoord|concoord_ray)(\.(object|objects|threadingobject|errors|rsm\.(context|inspection|methods|timer|wait_queue))(\..*)?)?"
 )
 #: Functions of this package that replicated classes may use.
-_OUR_FUNCTIONS = frozenset({"blocking", "gives_back", "now", "random", "readonly", "replicated", "takes", "when"})
+_OUR_FUNCTIONS = frozenset(
+    {
+        "Timer",
+        "Typed",
+        "blocking",
+        "call_later",
+        "gives_back",
+        "method",
+        "now",
+        "random",
+        "readonly",
+        "replicated",
+        "takes",
+        "when",
+    }
+)
 #: Functions that take an attribute's name. The name must be a literal, so that it can be checked.
 _BY_NAME = frozenset({"getattr", "setattr", "delattr"})
 #: Attributes that lead from a generator, traceback or frame to its caller's variables, or from a class to all others;

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,9 +31,15 @@ from tests.integration.waiting import until
 _MEASURE_S = 3.0
 
 
+def _read_proc(pid: int, name: str) -> Iterator[str]:
+    for each in with_descendants(pid):
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # An executor's standby lives for a second.
+            yield Path(f"/proc/{each}/{name}").read_text()
+
+
 def _cpu_s(pids: Iterable[int | None]) -> float:
     """Return the CPU time of processes and their children."""
-    stats = [Path(f"/proc/{each}/stat").read_text() for pid in pids if pid for each in with_descendants(pid)]
+    stats = [stat for pid in pids if pid for stat in _read_proc(pid, "stat")]
     return sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:15]) / 100
 
 
@@ -50,8 +57,7 @@ def _leader() -> int:
 
 def _memory_mb(pid: int) -> int:
     """Return the memory of a process and its children, with shared pages counted once."""
-    texts = [Path(f"/proc/{each}/smaps_rollup").read_text() for each in with_descendants(pid)]
-    return sum(int(text.partition("Pss:")[2].split()[0]) for text in texts) // 1000
+    return sum(int(text.partition("Pss:")[2].split()[0]) for text in _read_proc(pid, "smaps_rollup")) // 1000
 
 
 def _failover(counter: concoord.Counter) -> str:

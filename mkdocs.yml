@@ -1,0 +1,59 @@
+site_name: concoord_ray
+site_dir: build/site
+use_directory_urls: false # The site also works from a folder, without a server.
+hooks: [docs/pages.py]
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+validation: { omitted_files: warn, anchors: warn, unrecognized_links: warn }
+markdown_extensions: [pymdownx.highlight, pymdownx.superfences]
+plugins:
+  - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            extensions: [griffe_sphinx] # Reads the `#:` comments of attributes.
+            filters: ["!^_", "!^concoord_(?!ensemble|faults)"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_labels: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+not_in_nav: /examples/
+nav:
+  - Home: README.md
+  - Use:
+      - docs/from-ray.md
+      - docs/objects.md
+      - docs/locks.md
+      - docs/time-and-watching.md
+      - docs/your-tests.md
+      - docs/changing-code.md
+      - docs/tools.md
+  - Reference:
+      - reference/objects.md
+      - reference/functions.md
+      - reference/errors.md
+  - Operate:
+      - docs/running.md
+      - docs/placement.md
+      - deploy/README.md
+      - deploy/kuberay/README.md
+      - docs/monitoring.md
+      - docs/failures.md
+      - docs/speed.md
+      - docs/limits.md
+  - Develop:
+      - ARCHITECTURE.md
+      - docs/testing.md
+      - CONTRIBUTING.md
+      - CHANGELOG.md
