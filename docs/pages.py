@@ -60,7 +60,8 @@ def _reference():
 
 
 def on_page_markdown(markdown, **_):
-    """Point links to examples at their pages."""
+    """Point links to source files at the pages for them."""
+    markdown = markdown.replace("concoord_ray/config.py)", "reference/functions.md#concoord_ray.config.Config)")
     return re.sub(r"(examples/\w+)\.py\)", r"\1.md)", markdown)
 
 

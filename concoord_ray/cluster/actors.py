@@ -16,9 +16,8 @@ import functools
 import gc
 import logging
 import os
-import threading
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
 
@@ -150,6 +149,8 @@ def _present() -> list[tuple[str, str]]:
 
 #: A member as Ray knows it: its role and index; for a gateway, its role and node id.
 Key = tuple[Role, Union[int, str]]
+#: Creates the reconciler if there is none. Registries call it regularly.
+Revive = Callable[[Plan], object]
 
 _decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
 
@@ -264,7 +265,7 @@ class RoleActor:
     disk, the constructor returns, the actor tries again in the background, and ``describe`` returns the reason.
     """
 
-    async def __init__(self, boot: bytes) -> None:  # type: ignore[misc]  # Ray awaits it, on the actor's loop.
+    async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
@@ -286,8 +287,8 @@ class RoleActor:
         self._has_started = asyncio.Event()
         self._fault = ""
         self._boot = decoded
-        if decoded.role is Role.REGISTRY:
-            self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded)))
+        if revive is not None:
+            self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
         if not await self._start(decoded, place):
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, place))
 
@@ -370,38 +371,15 @@ class RoleActor:
             logger.warning("data of a former member of %r stay where they are: %s", boot.name, error)
 
 
-async def _keep_reconciler(plan: Plan) -> None:
+async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
     """Create the reconciler again whenever Ray has given it up, as the reconciler does for the members."""
     while True:
         await asyncio.sleep(_RECONCILER_POLL_S)
         try:
             if await asyncio.to_thread(records.is_running, plan):
-                await asyncio.to_thread(create_reconciler, plan)
+                await asyncio.to_thread(revive, plan)
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("cannot ask Ray for the reconciler of %r (%s); trying again", plan.name, error)
-
-
-class ReconcilerActor:
-    """The Ray actor around ``cluster.reconciler``. It has the members' environment, and passes that on."""
-
-    def __init__(self, boot: bytes) -> None:
-        self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
-        self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
-        EventRecorder(plan).start()
-        self._reconciler = resolve_name("concoord_ray.cluster.reconciler:Reconciler")(plan)
-        threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
-
-    def wake(self) -> None:
-        """Look at the ensemble now."""
-        self._reconciler.woken.set()
-
-    def start_gateway(self, node_id: str) -> Any:
-        """See ``gateway_on``."""
-        return gateway_on(self._plan, node_id)
-
-    def versions_of(self, modules: list[str]) -> Any:
-        """See ``environment.versions_of``."""
-        return resolve_name("concoord_ray.cluster.environment:versions_of")(modules)
 
 
 class ReplicaActor(RoleActor):
@@ -500,7 +478,7 @@ def unplaced(plan: Plan, layout: Layout) -> set[int]:
     return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
 
 
-def realize(plan: Plan, layout: Layout) -> list[tuple[Role, int]] | None:
+def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
     """Make Ray's groups and actors those of the layout; return the members that were started, None if it is old.
 
     Safe to interrupt and to repeat. What is to be stopped is looked up before the layout is confirmed to be the
@@ -523,7 +501,7 @@ def realize(plan: Plan, layout: Layout) -> list[tuple[Role, int]] | None:
     if any(role is Role.REGISTRY for role, _ in kept):  # Votes come first then: their old node may have little time.
         started.reverse()
     for role, index in started:
-        _create_role(plan, role, index, placed[index])
+        _create_role(plan, role, index, placed[index], revive if role is Role.REGISTRY else None)
     return started
 
 
@@ -557,26 +535,15 @@ def wait(refs: list[Any], timeout_s: float) -> list[Any]:
     return ray.wait(refs, num_returns=len(refs), timeout=timeout_s)[0] if refs else []
 
 
-def create_reconciler(plan: Plan) -> Any:
-    """Return the reconciler's actor; start it, in this process's environment, if there is none.
-
-    It runs on the head node, which is never scaled down, and without which Ray could place nothing anyway.
-    """
-    if (found := find_actor(plan.reconciler_name)) is not None:
-        return found
-    options = {**_options(plan.reconciler_name), "memory": None, "resources": on_head(), "max_task_retries": -1}
-    return _actor_class(ReconcilerActor).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
-
-
-def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup) -> None:
+def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revive: Revive | None) -> None:
     """Start a member's actor in a bundle, unless it exists."""
     options = {
-        **_options(plan.actor_name(role, index)),
+        **options_of(plan.actor_name(role, index)),
         "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=0),
     }
-    actor = _actor_class(ReplicaActor if role is Role.REPLICA else RoleActor)
+    actor = actor_class(ReplicaActor if role is Role.REPLICA else RoleActor)
     with _without_advice():
-        actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)))
+        actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)), revive)
 
 
 def announce_view(plan: Plan, members: Sequence[Key]) -> None:
@@ -632,7 +599,7 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
     is its affinity soft: Ray puts an actor without resources on a random node, unless its affinity is hard.
     """
     options = {
-        **_options(plan.actor_name(Role.GATEWAY, node_id)),
+        **options_of(plan.actor_name(Role.GATEWAY, node_id)),
         "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id, soft=node_id in draining_nodes()),
         "memory": None,
         "enable_task_events": False,
@@ -643,7 +610,7 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
         ),
     }
     boot = plan.boot(Role.GATEWAY, gateway_index(node_id))
-    return _actor_class(GatewayActor).options(**options).remote(msgspec.msgpack.encode(boot))
+    return actor_class(GatewayActor).options(**options).remote(msgspec.msgpack.encode(boot))
 
 
 def gateways_of(plan: Plan) -> list[Key]:
@@ -675,7 +642,8 @@ def _without_advice() -> Iterator[None]:
         ray_logger.setLevel(level)
 
 
-def _options(name: str) -> dict[str, Any]:
+def options_of(name: str) -> dict[str, Any]:
+    """Return the options that all actors of an ensemble have."""
     return {
         "name": name,
         "namespace": NAMESPACE,
@@ -688,7 +656,7 @@ def _options(name: str) -> dict[str, Any]:
 
 
 @functools.cache
-def _actor_class(cls: type) -> Any:
+def actor_class(cls: type) -> Any:
     """Return Ray's class for an actor. Not created at import: that takes milliseconds, and clients need none."""
     remote: Any = ray.remote  # Its types do not know concurrency groups.
     return remote(concurrency_groups={_STATUS: 1})(cls) if issubclass(cls, RoleActor) else remote(cls)

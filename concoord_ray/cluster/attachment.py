@@ -25,8 +25,7 @@ import ray
 from concoord_ray.client import calls
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
-from concoord_ray.cluster.actors import RayDiscovery
-from concoord_ray.cluster.environment import gateway_on
+from concoord_ray.cluster.actors import RayDiscovery, find_actor
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
 from concoord_ray.net.handshake import Address
@@ -119,12 +118,19 @@ class Attachment:
                 self._start_gateway()
             time.sleep(_POLL_S)
         if member is None or member != self._gateway[0]:
-            self._gateway = member, gateway_on(self.plan, self.node_id)
+            self._gateway = member, self._find_or_start_gateway()
         return self._gateway[1]
 
     def _start_gateway(self) -> None:
         if self.is_usable() and threading.main_thread().is_alive():
-            gateway_on(self.plan, self.node_id)
+            self._find_or_start_gateway()
+
+    def _find_or_start_gateway(self) -> Any:
+        if found := find_actor(self.plan.actor_name(Role.GATEWAY, self.node_id)):
+            return found
+        from concoord_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
+
+        return start_gateway(self.plan, self.node_id)
 
 
 class _OwnDiscovery(RayDiscovery):

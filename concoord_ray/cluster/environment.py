@@ -10,17 +10,15 @@ If the cluster does not have this package, the members get as little of the job'
 from __future__ import annotations
 
 import dis
-import functools
 import gc
-import importlib.metadata
-import importlib.util
+import importlib
 import inspect
 import logging
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
@@ -29,9 +27,9 @@ import msgspec
 import ray
 
 from concoord_ray.cluster import actors
+from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.paxos.messages import Role
 from concoord_ray.rsm.classes import goes_by_value
 
 _PACKAGE = Path(__file__).parents[1]
@@ -58,7 +56,7 @@ def is_inheritable(plan: Plan) -> bool:
 def reconciler_of(plan: Plan, until_s: float) -> Any:
     """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
     if is_inheritable(plan):
-        return actors.create_reconciler(plan)
+        return create_reconciler(plan)
     if actors.find_actor(plan.reconciler_name) is None:
         _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
     if (found := actors.find_actor(plan.reconciler_name)) is None:
@@ -66,10 +64,9 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
     return found
 
 
-def gateway_on(plan: Plan, node_id: str) -> Any:
+def start_gateway(plan: Plan, node_id: str) -> Any:
     """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError."""
-    found = actors.find_actor(plan.actor_name(Role.GATEWAY, node_id))
-    return found or (actors.gateway_on(plan, node_id) if is_inheritable(plan) else _ask(plan, "start_gateway", node_id))
+    return actors.gateway_on(plan, node_id) if is_inheritable(plan) else _ask(plan, "start_gateway", node_id)
 
 
 def _ask(plan: Plan, method: str, argument: Any) -> Any:
@@ -133,7 +130,7 @@ def launch() -> None:
             ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
             failure = ray.get(ray.remote(try_import).options(num_cpus=0, resources=actors.on_head()).remote())
             if not failure:
-                ray.get(actors.create_reconciler(plan).wake.remote())
+                ray.get(create_reconciler(plan).wake.remote())
                 return
         except (ray.exceptions.RayError, ValueError) as error:
             sys.exit(str(error))
@@ -156,21 +153,6 @@ def differing_libraries(plan: Plan, cls: type) -> list[str]:
         for module, version in there.items()
         if version != here[module]
     ]
-
-
-def versions_of(modules: Iterable[str]) -> dict[str, str | None]:
-    """Return the version of each top-level module in this process's environment, None if it has no such module."""
-
-    def version_of(module: str) -> str | None:
-        if module not in sys.modules and importlib.util.find_spec(module) is None:
-            return None
-        names = sorted(set(_distributions().get(module, ())))
-        return ", ".join(map(importlib.metadata.version, names)) or "present"
-
-    return {module: version_of(module) for module in modules}
-
-
-_distributions = functools.cache(importlib.metadata.packages_distributions)
 
 
 def libraries_of(cls: type) -> set[str]:

@@ -20,6 +20,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, placement, records
 from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.placement import Layout, Observed, Request
+from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.config import MAX_MEMBERS, Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
@@ -69,7 +70,7 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     records.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
     layout = records.find_layout(plan)
     if environment.is_inheritable(plan):
-        actors.realize(plan, layout)
+        actors.realize(plan, layout, create_reconciler)
     else:
         environment.reconciler_of(plan, until_s)
     return layout

@@ -10,21 +10,29 @@ Only this loop puts sizes into the log. Otherwise a resize could take members ba
 from __future__ import annotations
 
 import dataclasses
+import functools
+import importlib.metadata
+import importlib.util
 import logging
+import sys
 import threading
 import time
+from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 import ray
 
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, placement, records
-from concoord_ray.cluster.monitoring import Exporter
+from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import Change, HandOver, Layout, Observed, Request, Step
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.restart import find_homes
+from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, EventKind, Meter, log_event
 from concoord_ray.rsm.command import Resize
 
@@ -127,7 +135,7 @@ class Reconciler:
                 logger.warning("%r: starting %s %d again: Ray has given it up", plan.name, role, index)
 
     def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
-        started = actors.realize(self._plan, layout)
+        started = actors.realize(self._plan, layout, create_reconciler)
         if started is not None:
             self._realized, self._realized_at_s = layout, time.monotonic()
         return started
@@ -188,3 +196,59 @@ class Reconciler:
                     seen.config, count if seen.config.placement == "STRICT_SPREAD" else 1, seen.nodes, name
                 )
             self._requested = count
+
+
+class ReconcilerActor:
+    """The Ray actor around ``Reconciler``. It has the members' environment, and passes that on."""
+
+    def __init__(self, boot: bytes) -> None:
+        self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
+        self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        EventRecorder(plan).start()
+        self._reconciler = Reconciler(plan)
+        threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
+
+    def wake(self) -> None:
+        """Look at the ensemble now."""
+        self._reconciler.woken.set()
+
+    def start_gateway(self, node_id: str) -> Any:
+        """See ``actors.gateway_on``."""
+        return actors.gateway_on(self._plan, node_id)
+
+    def versions_of(self, modules: list[str]) -> Any:
+        """See ``versions_of``."""
+        return versions_of(modules)
+
+
+def create_reconciler(plan: Plan) -> Any:
+    """Return the reconciler's actor; start it, in this process's environment, if there is none.
+
+    It runs on the head node, which is never scaled down, and without which Ray could place nothing anyway.
+    """
+    if (found := actors.find_actor(plan.reconciler_name)) is not None:
+        return found
+    options = {
+        **actors.options_of(plan.reconciler_name),
+        "memory": None,
+        "resources": actors.on_head(),
+        "max_task_retries": -1,
+    }
+    return (
+        actors.actor_class(ReconcilerActor).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
+    )
+
+
+def versions_of(modules: Iterable[str]) -> dict[str, str | None]:
+    """Return the version of each top-level module in this process's environment, None if it has no such module."""
+
+    def version_of(module: str) -> str | None:
+        if module not in sys.modules and importlib.util.find_spec(module) is None:
+            return None
+        names = sorted(set(_distributions().get(module, ())))
+        return ", ".join(map(importlib.metadata.version, names)) or "present"
+
+    return {module: version_of(module) for module in modules}
+
+
+_distributions = functools.cache(importlib.metadata.packages_distributions)

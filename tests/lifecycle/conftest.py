@@ -84,7 +84,7 @@ class Cluster:
 
     # Replacements for functions of the package.
 
-    def realize(self, plan: Plan, layout: Layout) -> None:
+    def realize(self, plan: Plan, layout: Layout, _: object) -> None:
         self.reach("start")
         self.running |= {plan.actor_name(*member) for member in layout.members(plan.config)}
         self.reach("started")
