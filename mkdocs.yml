@@ -1,6 +1,6 @@
 site_name: concoord_ray
 site_dir: build/site
-use_directory_urls: false # The site also works from a folder, without a server.
+use_directory_urls: false # The site also works from a folder, but for its search.
 hooks: [docs/pages.py]
 theme:
   name: material
@@ -10,7 +10,6 @@ validation: { omitted_files: warn, anchors: warn, unrecognized_links: warn }
 markdown_extensions: [pymdownx.highlight, pymdownx.superfences]
 plugins:
   - search
-  - offline
   - mkdocstrings:
       handlers:
         python:

@@ -52,8 +52,8 @@ def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
     assert "Traceback" not in done.stderr, done.stderr
 
 
-def test_the_first_example_has_ten_lines_after_its_first_import() -> None:
-    assert len([line for line in blocks("python", README)[0].splitlines()[1:] if line]) == 10
+def test_the_first_example_has_ten_lines() -> None:
+    assert len([line for line in blocks("python", README)[0].splitlines() if line]) == 10
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

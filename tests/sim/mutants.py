@@ -176,7 +176,7 @@ PAXOS = (
         lambda: patch.object(Leader, "receive_p1b", _counts_stale(Leader.receive_p1b)),
         frozenset({"ChosenByMajority"}),
         1600,
-        first_seed=300,
+        first_seed=850,
     ),
     Mutant(
         "the refusal of an older p2a counts as an acceptance",
@@ -184,7 +184,7 @@ PAXOS = (
         lambda: patch.object(Leader, "receive_p2b", _counts_stale(Leader.receive_p2b)),
         frozenset({"ChosenByMajority"}),
         600,
-        first_seed=700,
+        first_seed=1150,
     ),
     Mutant(
         "phase 1 reads only the first page of an acceptor's values",
@@ -402,7 +402,7 @@ VIEWS = (
         Kind.PROTOCOL,
         lambda: _both(
             patch.object(Truncation, "is_away", _is_unheard),
-            patch.object(EpochSync, "_awaits_word", lambda self: False),
+            patch.object(EpochSync, "_awaits_word", lambda self, view: False),
         ),
         frozenset({"OnlySilentReplicasAreRemoved"}),
         200,

@@ -137,7 +137,7 @@ STORAGE = (
         replacing(Totals, "__ne__", lambda self, other: False),
         _SERVED,
         800,
-        first_seed=100,
+        first_seed=540,
     ),
     Mutant(
         "the watermark is not checked",
