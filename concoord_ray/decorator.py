@@ -39,7 +39,7 @@ from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.determinism import Determinism, check
-from concoord_ray.ensemble import checked_object_name, handle_of, init, name_prefix, or_default
+from concoord_ray.ensemble import full_name, handle_of, init, name_prefix, or_default
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.handle import Handle, resolved, resolved_async
 from concoord_ray.porting import check_methods, check_options
@@ -110,8 +110,9 @@ class ReplicatedClass(Generic[P, H_co]):
         self._cls = cls
         #: The options that were given.
         self.chosen = options
-        name, prefix, lifetime = options.get("name"), name_prefix(options.get("namespace")), options.get("lifetime")
-        self._name = None if name is None else prefix + checked_object_name(name)
+        name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
+        name_prefix(namespace)  # Checks it, even without a name.
+        self._name = None if name is None else full_name(name, namespace)
         if lifetime not in (None, "detached") and (lifetime != "non_detached" or name is not None):
             raise ConfigurationError(
                 f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
@@ -487,8 +488,9 @@ def upgrade(
     upgrades and migrates in both cases, for example to roll back. ``ensemble`` is by default that of the decorator.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
+    chosen = {}
     if isinstance(decorated, ReplicatedClass):
-        cls, ensemble = decorated._cls, ensemble or decorated.chosen.get("ensemble")
+        cls, chosen = decorated._cls, decorated.chosen
     elif isinstance(cls, type):
         _check(cls, "refuse")
     classes = tuple(classes)
@@ -497,7 +499,7 @@ def upgrade(
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-    handle = handle_of(name_or_handle, ensemble)
+    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
     others, (encoded, methods, about) = _by_id(classes), _shipped(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)

@@ -691,8 +691,9 @@ def name_prefix(namespace: Any) -> str:
 
 
 def full_name(name: Any, namespace: Any) -> str:
-    """Return the name by which the ensemble knows an object. Raises ConfigurationError."""
-    return name_prefix(namespace) + checked_object_name(name)
+    """Return the name by which the ensemble knows an object; a full name stays as it is. Raises ConfigurationError."""
+    prefix = name_prefix(namespace)
+    return prefix + checked_object_name(name).removeprefix(prefix)
 
 
 def check_name(name: Any) -> None:

@@ -58,14 +58,16 @@ class WatchMethod:
         self._watched = watched
 
     def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
-        """Start a watch. Without ``after`` this blocks for one call, which fixes where it starts."""
+        """Start a watch. This blocks for one call, from which on the object keeps its history."""
         client, make = self._watched.concoord_caller()
-        return Watch(self._watched, client.call(make("version", (), {})) if after is None else after, timeout)
+        latest = client.call(make("version", (), {}))
+        return Watch(self._watched, latest if after is None else after, timeout)
 
     async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Do the same without blocking."""
         client, make = self._watched.concoord_caller()
-        return self(await client.call_async(make("version", (), {})) if after is None else after, timeout=timeout)
+        latest = await client.call_async(make("version", (), {}))
+        return Watch(self._watched, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse: the iterator belongs to this process."""

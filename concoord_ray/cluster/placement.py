@@ -183,9 +183,9 @@ class Observed:
         return self.nodes.get(self.layout.nodes.get(index, ""))
 
     def serves(self, role: Role, index: int) -> bool:
-        """Return whether a member answers, is in the view and, if it is a replica, has the state."""
+        """Return whether a member answers, is in the view and, if it is a replica, has the state and executes."""
         report = self.reports.get((role, index))
-        if report is None or self.node_of(index) is None:
+        if report is None or report.stopped or self.node_of(index) is None:
             return False
         if role is Role.REPLICA:
             has_begun = any(each.applied_slot for each in self.replicas.values())

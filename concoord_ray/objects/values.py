@@ -348,12 +348,12 @@ class Map(Watchable[K, V]):
         if not self._has(key):
             self._drop(key)  # An expired entry loses its place in the order.
         self._items[key] = value
+        if self._history is not None:
+            self._history.add(key, value)
         self._expiry.pop(key, None)
         if ttl is not None:
             self._expiry[key] = now() + ttl
             self._sweep_after(ttl)
-        if self._history is not None:
-            self._history.add(key, value)
         for other in list(islice(self._expiry, _SWEPT)):
             if self._has(other):
                 self._expiry.move_to_end(other)

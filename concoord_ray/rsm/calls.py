@@ -38,6 +38,7 @@ from concoord_ray.rsm.groups import Frozen, Group, Ties, owner_of
 from concoord_ray.rsm.marker import mark
 from concoord_ray.rsm.objects import ObjectTable, refuse, value
 from concoord_ray.rsm.sessions import Answer, EndedSessions, Grant, Session, candidates, new_answer
+from concoord_ray.rsm.timer import CallbackFailed, Timer
 from concoord_ray.rsm.wait_queue import PARKED, Alarm, Primitive, Timers, Waiter, has_run
 
 # Answers to withdrawn calls.
@@ -82,6 +83,8 @@ _EXCESS = 2
 #: ... unless they are smaller than this.
 _SMALL_BYTES = 1 << 10
 
+#: Timers that each set two more would stop the ensemble, and no single one would time out.
+_MAX_TIMER_GROWTH = 50_000
 #: How many timers a deletion looks at, on average.
 _TIMERS_PER_DELETION = 32
 
@@ -485,12 +488,12 @@ class Calls:
     def _fire_timers(self) -> bool:
         """Handle every deadline that ensemble time has passed. Returns whether there was one."""
         fired = False
+        growth: dict[int, int] = {}
         while (due := self._timers.pop_due(self.time_ns)) is not None:
             fired |= self._objects.group(owner_of(due)) is not None
             with entered(self._own_context()):
                 if isinstance(due, Alarm):
-                    if self._may_run(due.primitive, "rings"):
-                        due.primitive.rings(due)
+                    self._ring(due, growth)
                     continue
                 mark(due.object_id, f"the timeout of {due.method}")
                 due.queue.remove(due)
@@ -498,6 +501,21 @@ class Calls:
                 if result is not PARKED:
                     self.answer(due, result)
         return fired
+
+    def _ring(self, alarm: Alarm, growth: dict[int, int]) -> None:
+        """Ring an alarm. ``growth`` has how many more timers each object has set in this slot than have rung."""
+        owner, before = owner_of(alarm), self._timers.n_set
+        if self._may_run(alarm.primitive, "rings"):
+            alarm.primitive.rings(alarm)
+        growth[owner] = growth.get(owner, 0) + self._timers.n_set - before - 1
+        if growth[owner] > _MAX_TIMER_GROWTH:
+            raise CallbackFailed from Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+
+    def _cancel_timers_of(self, object_id: int) -> None:
+        """Cancel the timers that a failed constructor has set, if objects among its arguments keep its group alive."""
+        for each in self._timers.live() if self._objects.group(object_id) else ():
+            if type(each.primitive) is Timer and owner_of(each) == object_id:
+                each.deadline_ns = None
 
     def _drop_alarms_of_deleted(self, count: int) -> None:
         """Free deleted objects that only their alarms keep; with many timers, only now and then."""

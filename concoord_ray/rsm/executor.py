@@ -405,10 +405,12 @@ class Executor(Calls):
         if waiter is not None:
             self._withdraw((waiter,))
             self._objects.delete(context.object_id)
+            self._cancel_timers_of(context.object_id)
             return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
         if command.name is None and answer.outcome is Outcome.VALUE:
             self._keepers.begin(session.id, context.object_id)
         elif answer.outcome is not Outcome.VALUE:
+            self._cancel_timers_of(context.object_id)
             self._collect((context.object_id,))
         return answer
 

@@ -56,6 +56,11 @@ class Timers:
     def __len__(self) -> int:
         return len(self._heap)
 
+    @property
+    def n_set(self) -> int:
+        """How many deadlines were set in this process."""
+        return self._order
+
     def live(self) -> list[Waiter | Alarm]:
         """Return the waiters and alarms that have a deadline, in the order in which they come due."""
         return [timer.of for timer in sorted(self._heap) if timer.is_live]

@@ -83,6 +83,9 @@ def test_a_watch_starts_when_it_is_made_and_goes_on_after_errors(monkeypatch: py
 
     with local_ensemble(monkeypatch) as here:
         number = here.make(AtomicLong, 5)
+        from_start = number.watch(0)
+        number.set(5)
+        assert [next(from_start).value, number.version()] == [5, 2]
         changes = number.watch(timeout=0)
         with pytest.raises(CallTimeout):
             next(changes)

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 import concoord_ray as concoord
 from concoord_ray.objects import Counter, Map, RateLimiter
 from concoord_ray.rsm.command import Construct, Delete
+from concoord_ray.rsm.quarantine import CannotExecute
 from tests.members import PATIENCE_S, members
-from tests.rsm.log import Handle, calling, upgrading
+from tests.rsm.log import Handle, calling, creation, upgrading
 from tests.threadingobject.calls import RestoredStory, Story
 
 
@@ -63,6 +64,32 @@ def test_timers_end_with_their_object_though_its_group_lives(is_constructed_agai
     client.send(Construct(clock, "main", b"") if is_constructed_again else Delete(clock))
     story.passes(1)
     assert story.log.applied.next_deadline_ns is None
+
+
+class Rabbits:
+    def __init__(self, *others: Any) -> None:
+        self.breed()
+        if others:
+            raise ValueError
+
+    def breed(self) -> None:
+        for _ in range(2):
+            concoord.call_later(1, self.breed)
+
+
+def test_a_failed_constructor_leaves_no_timers() -> None:
+    story = RestoredStory(Counter)
+    story.session("a").send(creation(Rabbits, Handle(story.object_id)))
+    assert story.log.applied.next_deadline_ns is None
+
+
+def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.rsm.calls._MAX_TIMER_GROWTH", 3)
+    story = Story(Rabbits)
+    story.passes(1)
+    with pytest.raises(CannotExecute, match="grown in number") as stopped:
+        story.passes(1)
+    assert stopped.value.fault.objects == (story.object_id,)
 
 
 def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
