@@ -264,3 +264,11 @@ def test_the_only_replica_is_restarted_beside_its_successor_if_it_is_lost_during
     del world.nodes["a"]
     world.step()
     assert world.layout.nodes == {0: "b", 100: "b"}
+
+
+def test_a_replica_that_cannot_execute_does_not_count_towards_full_strength() -> None:
+    seen = World("a", "b", "c").seen()
+    stopped = replace(seen.reports[Role.REPLICA, 1], stopped="a library is missing")
+    assert not list(warnings_of(seen))
+    reports = {**seen.reports, (Role.REPLICA, 1): stopped}
+    assert "replica 1" in " ".join(warnings_of(Observed(seen.config, seen.layout, seen.nodes, reports)))

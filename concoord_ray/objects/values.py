@@ -168,7 +168,7 @@ class Map(Watchable[K, V]):
     it anew. An expired entry is gone for all calls. ``keys``, ``values`` and ``items`` return lists, in order of
     insertion. Keys must be hashable.
 
-    A timer frees expired entries and tells watchers: within 0.05 s, plus a second for each 50,000 entries that expire.
+    A timer frees expired entries and tells watchers: within 0.05 s, plus a second for each 50,000 that have a ``ttl``.
     """
 
     #: The next search for expired entries, and when it is due by ``now()``.

@@ -12,13 +12,14 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
+from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.load import Load
 from tests.integration.members import a_follower, a_voter, await_all_alive, await_restart, kill, leader
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("cluster")]
 
 Victim = Callable[[EnsembleStatus], MemberStatus]
 
@@ -34,8 +35,8 @@ VICTIMS: tuple[tuple[str, Victim], ...] = (
 CALLS_PER_PATH = 112
 
 
-def test_two_thousand_calls_survive_the_death_of_each_role(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("each-role").name
+def test_two_thousand_calls_survive_the_death_of_each_role(concoord_faults: Faults) -> None:
+    name = concoord_faults.wait_ready().name
     load = Load(concoord.Counter.options(name="counter", ensemble=name).remote(), "counter")
     for role, choose in VICTIMS:
         load.run(8, lambda: None)  # Start a gateway, and open all connections.
@@ -57,8 +58,8 @@ def test_two_thousand_calls_survive_the_death_of_each_role(own_ensemble: MakeEns
     assert_linearizable(operations, Counter())
 
 
-def test_calls_survive_the_death_of_the_leader_and_a_follower_at_once(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("two-replicas").name
+def test_calls_survive_the_death_of_the_leader_and_a_follower_at_once(concoord_faults: Faults) -> None:
+    name = concoord_faults.wait_ready().name
     load = Load(concoord.Counter.options(ensemble=name).remote(), "counter")
     load.run(8, lambda: None)
 
@@ -100,8 +101,8 @@ def until_applied(name: str) -> None:
     raise AssertionError(f"the replicas do not agree: {concoord.status(name).replicas}")
 
 
-def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("parked").name
+def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_faults: Faults) -> None:
+    name = concoord_faults.wait_ready().name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
     parked = [semaphore.acquire.remote() for _ in range(30)]
     assert ray.wait(parked, timeout=0.5)[0] == []
@@ -123,8 +124,8 @@ def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(own_ensem
     answered_in_order(20)
 
 
-def test_blocked_and_awaited_acquires_survive_the_death_of_the_leader(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("blocked").name
+def test_blocked_and_awaited_acquires_survive_the_death_of_the_leader(concoord_faults: Faults) -> None:
+    name = concoord_faults.wait_ready().name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
     status = await_all_alive(name)
 

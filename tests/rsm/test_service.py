@@ -233,7 +233,11 @@ def test_a_slow_client_does_not_delay_others() -> None:
     assert [slow.result(seq) for seq in held] == [1] * 50
 
 
-def test_results_of_a_disconnected_client_are_dropped() -> None:
+@pytest.mark.parametrize("routes_per_disconnect", [0, 100])
+def test_results_of_a_disconnected_client_are_dropped(
+    routes_per_disconnect: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("concoord_ray.rsm.service._ROUTES_PER_DISCONNECT", routes_per_disconnect)
     cluster = Cluster()
     slow = cluster.client()
     counter = slow.create(Counter)
