@@ -451,7 +451,7 @@ class Set(Generic[K]):
 def _checked_ttl(ttl: float | None) -> float | None:
     if ttl is not None and not ttl > 0:
         raise ValueError(f"ttl={ttl!r}: an entry's time to live is a positive number of seconds, or None for ever")
-    return ttl
+    return None if ttl is None else float(ttl)
 
 
 class Stack(Generic[V]):

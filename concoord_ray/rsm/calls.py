@@ -490,7 +490,9 @@ class Calls:
         fired = False
         growth: dict[int, int] = {}
         while (due := self._timers.pop_due(self.time_ns)) is not None:
-            fired |= self._objects.group(owner_of(due)) is not None
+            if self._objects.group(owner_of(due)) is None:  # Of a deleted object; after a restore it is only a stub.
+                continue
+            fired = True
             with entered(self._own_context()):
                 if isinstance(due, Alarm):
                     self._ring(due, growth)

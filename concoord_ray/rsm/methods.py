@@ -6,7 +6,7 @@ import ast
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod
-from types import FunctionType, MethodType
+from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import ConfigurationError
@@ -216,14 +216,14 @@ class Guard(NamedTuple):
     def holds(self, instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Evaluate the guard for a call with these arguments."""
         if self.wanted is None:
-            return bool(self.function(instance, *args, **kwargs))
+            return bool(completed(self.function(instance, *args, **kwargs)))
         if not self.wanted:
-            return bool(self.function(instance))
+            return bool(completed(self.function(instance)))
         given = {**self.defaults, **dict(zip(self.parameters, args, strict=False)), **kwargs}
         missing = [name for name in self.wanted if name not in given]
         if missing:
             raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard needs")
-        return bool(self.function(instance, **{name: given[name] for name in self.wanted}))
+        return bool(completed(self.function(instance, **{name: given[name] for name in self.wanted})))
 
 
 def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
@@ -246,6 +246,21 @@ def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
         tuple(each.name for each in own if each.name in known),
         tuple(name for name, each in known.items() if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)),
         {name: each.default for name, each in known.items() if each.default is not each.empty},
+    )
+
+
+def completed(coroutine: Any) -> Any:
+    """Return the result of an ``async def`` that never suspends; any other value as it is."""
+    if type(coroutine) is not CoroutineType:
+        return coroutine
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    coroutine.close()
+    raise TypeError(
+        f"{coroutine.__qualname__} awaits something that is not ready, and replicated methods have no event loop. It "
+        f"has run up to there. Await in the caller, or let the call wait by @concoord.when(guard)."
     )
 
 

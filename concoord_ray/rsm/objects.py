@@ -49,7 +49,7 @@ from concoord_ray.rsm.identity import ClassTable
 from concoord_ray.rsm.inspection import MOST_BYTES, ObjectReport, shown, use
 from concoord_ray.rsm.library import Code, Library, StoredCode
 from concoord_ray.rsm.marker import MARKER, mark
-from concoord_ray.rsm.methods import OPERATORS, Guard, guard_of, no_method, with_command
+from concoord_ray.rsm.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.rsm.pickling import by_address, check, size_of
 from concoord_ray.rsm.sessions import Answer, Session, new_answer
 from concoord_ray.rsm.upgrade import align, upgrade
@@ -303,7 +303,7 @@ class ObjectTable:
             positional = with_command(bound, positional, keywords, context)
         result = bound(*positional, **keywords)
         if type(result) is CoroutineType:
-            result = _completed(result)
+            result = completed(result)
         if method in OPERATORS:
             return _sendable(record.instance, method, result)
         return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
@@ -574,19 +574,6 @@ def _unusable(object_id: int, record: Record | None) -> Answer:
 def no_such_id(object_id: int) -> Answer:
     """Return the refusal for an id that no object has."""
     return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
-
-
-def _completed(coroutine: CoroutineType[Any, Any, Any]) -> Any:
-    """Return the result of an ``async def`` that never suspends."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return end.value
-    coroutine.close()
-    raise TypeError(
-        f"{coroutine.__qualname__} awaits something that is not ready, and replicated methods have no event loop. It "
-        f"has run up to there. Await in the caller, or let the call wait by @concoord.when(guard)."
-    )
 
 
 def _sendable(instance: Any, operator: str, result: Any) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 
 from concoord_ray.rsm.context import CallContext, current, is_out_of_memory
 from concoord_ray.rsm.marker import mark
+from concoord_ray.rsm.methods import completed
 from concoord_ray.rsm.wait_queue import Alarm, Primitive
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
@@ -43,7 +44,8 @@ class Timer(Primitive):
             return
         mark(self.object_id, f"the timer {getattr(self._callback, '__qualname__', 'of the object')}")
         try:
-            CallContext(effects, 0, 0, "", self.object_id).run(self._callback, self._args)
+            context = CallContext(effects, 0, 0, "", self.object_id)
+            context.run(completed, (context.run(self._callback, self._args),))
         except BaseException as error:  # User code may raise anything.
             if is_out_of_memory(error):
                 raise
@@ -58,7 +60,7 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     object's methods end when it is deleted.
 
     The callback has no caller, so it cannot wait. If it raises, it is undone and the object is quarantined;
-    after ``concoord.upgrade`` it runs again, with the new code.
+    after ``concoord.upgrade`` it runs again: a method with its new code, a lambda with its old.
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")

@@ -108,8 +108,8 @@ class MessState:
         self.calls += 1
         return self.dive(depth - 1) if depth else self.calls
 
-    async def later(self) -> None:
-        self.calls += 1
+    async def later(self) -> Any:
+        return self.later()
 
     def steps(self) -> Iterator[int]:
         self.calls += 1
@@ -183,7 +183,7 @@ def test_an_exception_with_invalid_attributes_reaches_its_caller(call: Call, mes
     [
         ("give", (Opaque,), "cannot be pickled"),
         ("nested", (100_000,), "cannot be pickled"),
-        ("later", (), "async"),
+        ("later", (), "await it"),
         ("steps", (), "cannot be pickled"),
     ],
 )

@@ -92,6 +92,15 @@ def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.Mo
     assert stopped.value.fault.objects == (story.object_id,)
 
 
+def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
+    story = RestoredStory(Clock)
+    for _ in range(40):  # So many that the deletion does not search them.
+        story.call("a", "start", 1)
+    story.session("a").send(Delete(story.object_id))
+    assert story.log.applied.next_deadline_ns is not None
+    assert story.passes(1) == {}
+
+
 def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
     story = Story(Clock)
     story.call("a", "start", 1e6)
