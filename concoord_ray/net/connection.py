@@ -666,7 +666,9 @@ class HandshakeTransport(asyncio.Protocol):
             self._fail(Refusal.TLS, ConfigurationError(f"TLS failed: {exc}; {hint}"))
         else:
             reason = f" ({exc})" if exc else ""
-            self._fail(Refusal.LEFT, HandshakeFailed(f"the peer closed during the handshake{reason}."))
+            error = HandshakeFailed(f"the peer closed during the handshake{reason}.")
+            error.__cause__ = exc
+            self._fail(Refusal.LEFT, error)
 
     # Internal.
 

@@ -245,8 +245,9 @@ class Dialer:
         """Report a failed attempt and return the delay before the next one."""
         error = outcome.error
         text = str(error)
-        # Members restart all the time, so an unreachable one is no warning; a refusal has to be mended.
-        level = logging.INFO if isinstance(error, OSError) else logging.WARNING
+        # Members restart all the time, so one that is unreachable or dying is no warning; a refusal has to be fixed.
+        is_reset = error is not None and isinstance(error.__cause__, ConnectionError)
+        level = logging.INFO if isinstance(error, OSError) or is_reset else logging.WARNING
         level = logging.DEBUG if text == self._last_failure else level
         self._last_failure = text
         logger.log(level, "%s cannot connect to %s at %s: %s", self._identity, self.expected or "anyone", address, text)
