@@ -261,14 +261,30 @@ def on_end(
         add(ref, lambda _: None if has_ended else dropped())
 
 
+class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
+    """An ObjectRef that has its value from the start. It is pickled with that value, so no process has to keep it."""
+
+    __slots__ = ("_parts",)
+
+    def __init__(self, key: bytes, address: bytes, answer: bytes) -> None:
+        worker: Any = ray._private.worker.global_worker
+        worker.check_connected()
+        super().__init__(key, address, "", skip_adding_local_ref=False)
+        worker.core_worker.deserialize_and_register_object_ref(key, ray.ObjectRef.nil(), address, answer)
+        self._parts = key, address, answer
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ReadyRef, self._parts
+
+
 class OwnRefs:
-    """Create ObjectRefs that belong to no task: this process owns them, and sets their values itself.
+    """Create ObjectRefs that belong to no task: this process sets their values itself.
 
     Ray asks the owner of a ref for its value. Here this process gives its own core the answer that an owner would send,
     and the core passes it on to every reader, in any process. Thread-safe, without a lock.
 
-    If an actor keeps such a ref after the call that brought it, the value stays here as long as this process: Ray tells
-    only owners that it has recorded when others drop a ref.
+    ``new`` and ``resolve`` are only for drivers. A worker's core is taken down without notice, and ends the process if
+    another thread uses it then. And Ray never reports that an actor has dropped such a ref, so its value stays here.
     """
 
     def __init__(self) -> None:
@@ -290,6 +306,10 @@ class OwnRefs:
         while self._in_use and time.monotonic() < until_s:
             time.sleep(0.001)
 
+    def ready(self, value: Any) -> ray.ObjectRef[Any]:
+        """Return a ref with this value; a RayTaskError is raised where the ref is read."""
+        return ReadyRef(ray.ObjectRef.from_random().binary(), self._address, self._answer(value))
+
     def new(self) -> ray.ObjectRef[Any]:
         """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
         use = object()
@@ -306,20 +326,20 @@ class OwnRefs:
             self._in_use.discard(use)
 
     def resolve(self, key: bytes, value: Any) -> None:
-        """Set the value of the ref with this ``binary()``, once; a RayTaskError is raised where the ref is read.
-
-        No effect after ``ray.shutdown``.
-        """
+        """Set the value of the ``new`` ref with this ``binary()``, once. No effect after ``ray.shutdown``."""
         try:
             self._in_use.add(key)
             if not self._is_closed:
-                found, answer = self._context.serialize(value), self._make_answer()
-                answer.object.data = value if type(value) is bytes else found.to_bytes()
-                answer.object.metadata = found.metadata
-                self._register(key, ray.ObjectRef.nil(), self._address, answer.SerializeToString())
+                self._register(key, ray.ObjectRef.nil(), self._address, self._answer(value))
                 del self._unresolved[key]
         finally:
             self._in_use.discard(key)
+
+    def _answer(self, value: Any) -> bytes:
+        found, answer = self._context.serialize(value), self._make_answer()
+        answer.object.data = value if type(value) is bytes else found.to_bytes()
+        answer.object.metadata = found.metadata
+        return bytes(answer.SerializeToString())
 
 
 def own_refs() -> OwnRefs | None:
@@ -329,9 +349,7 @@ def own_refs() -> OwnRefs | None:
     """
     try:
         refs = OwnRefs()
-        trial = refs.new()
-        refs.resolve(trial.binary(), _TRIAL_S)
-        is_right = trial.future().result(_TRIAL_S) == _TRIAL_S
+        is_right = refs.ready(_TRIAL_S).future().result(_TRIAL_S) == _TRIAL_S
     except Exception as error:  # On this Ray the names may mean something else.
         logger.info("all ObjectRefs come from the gateway: %r", error)
         return None

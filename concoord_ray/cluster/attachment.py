@@ -91,9 +91,7 @@ class Attachment:
 
     @functools.cached_property
     def _own_refs(self) -> OwnRefs | None:
-        # In workers Ray takes its core down before anything here can hear of it, and a core that is used then ends the
-        # process. Nor would Ray tell a worker when others have dropped such a ref, so it would never be idle.
-        return None if is_worker() else own_refs()
+        return own_refs()
 
     def gateway(self) -> Any:
         """Return the actor of this node's gateway, for the ref of a call that has started.

@@ -1,7 +1,8 @@
 """``ObjectRef``s as a way to wait for a call. The call itself goes through this process's session, like any other.
 
 A ref comes from the gateway (``client.gateway``), and Ray tells this process how it ended: resolved, cancelled or
-dropped. A driver's call that cannot wait needs none of that, and gets a cheaper ref that the driver resolves itself.
+dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: one that is
+answered before ``.remote()`` returns, and a driver's call that cannot wait.
 """
 
 from __future__ import annotations
@@ -18,8 +19,7 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, EncodedError, PendingCa
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
-from concoord_ray.ray_private import OwnRefs, on_end
-from concoord_ray.roles.wire import Result
+from concoord_ray.ray_private import OwnRefs, is_worker, on_end
 from concoord_ray.rsm.codec import encode, encode_exception
 from concoord_ray.rsm.command import PLAIN, Call, MethodFlag, Outcome, Reply
 
@@ -53,9 +53,18 @@ def start_for_ref(
     window.wait(call)
     try:
         window.enter(call)
-        if own_refs is None or arguments or call.flags & _CANCELLABLE:
-            return _by_gateway(attachment, call, arguments, handles, finished)
-        return _by_driver(client, own_refs, call, finished)
+        if arguments:
+            _begin_with_values(client, call, arguments, handles)
+        elif own_refs is None:
+            client.begin(call)
+        elif not (call.flags & _CANCELLABLE or is_worker()):
+            return _by_driver(client, own_refs, call, finished)
+        elif client.run_briefly(call):
+            ref = own_refs.ready(_value_of(call))
+            finished()
+            call.is_taken = True
+            return ref
+        return _by_gateway(attachment, call, finished)
     except BaseException:
         if not (arguments and call.flags & GIVES_BACK):  # Such a release starts when it has its arguments.
             client.cancel(call)
@@ -63,46 +72,36 @@ def start_for_ref(
         raise
 
 
+def _value_of(call: PendingCall) -> Any:
+    """Return the result or the error of a call that has ended, as the value of a ref."""
+    assert call.ending is not None
+    try:
+        return for_reader(portable(call.ending))
+    except EncodedError as error:
+        return ray.exceptions.RayTaskError(cast("Call", call.command).method, str(error), error.with_traceback(None))
+
+
 def _by_driver(
     client: Client, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    ref, method = own_refs.new(), cast("Call", call.command).method
+    ref = own_refs.new()
     key = ref.binary()
-
-    def resolve(result: Result) -> None:
-        try:
-            value = for_reader(result)
-        except EncodedError as error:
-            value = ray.exceptions.RayTaskError(method, str(error), error.with_traceback(None))
-        own_refs.resolve(key, value)
 
     def ended(call: PendingCall) -> None:
         finished()
-        assert call.ending is not None
-        result = portable(call.ending)
-        if result.outcome is PLAIN and len(result.payload) < _LARGE_BYTES:
-            resolve(result)
+        reply = call.ending
+        if type(reply) is Reply and reply.outcome is PLAIN and len(reply.payload) < _LARGE_BYTES:
+            own_refs.resolve(key, _value_of(call))
         else:  # Ray's pickler may take locks.
-            client.off_loop(partial(resolve, result))
+            client.off_loop(lambda: own_refs.resolve(key, _value_of(call)))
 
     call.on_end = ended
     client.begin(call)
     return ref
 
 
-def _by_gateway(
-    attachment: Attachment,
-    call: PendingCall,
-    arguments: Sequence[ray.ObjectRef[Any]],
-    handles: list[Any],
-    finished: Callable[[], None],
-) -> ray.ObjectRef[Any]:
+def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
     client, caller = attachment.client, attachment.client.caller
-    if arguments:
-        client.on_loop(caller.set_timer, call)
-        _begin_with_values(client, call, arguments, handles)
-    else:
-        client.begin(call)  # First, so that the leader works while Ray does.
     ref: ray.ObjectRef[Any] = attachment.gateway().collect.remote()
     key = ref.task_id().hex()
 
@@ -128,6 +127,7 @@ def _begin_with_values(
     client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any]
 ) -> None:
     """Start a call when the refs among its arguments have resolved. If one fails, the call fails with its error."""
+    client.on_loop(client.caller.set_timer, call)
     futures = [ref.future() for ref in arguments]
     done = itertools.count(1)
 

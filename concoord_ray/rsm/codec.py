@@ -230,7 +230,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return ModuleType, (obj.__name__,), used_part(obj)
         if kind is cached_property or (kind is LruCache and goes_by_value(obj)):
             return replicable(obj).__reduce_ex__(_PROTOCOL)
-        if kind.__name__ == "ObjectRef" and kind.__module__.split(".")[0] == "ray":
+        if kind.__name__ in ("ObjectRef", "ReadyRef") and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
             raise TypeError(
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
                 "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."

@@ -199,7 +199,7 @@ class Record:
         self.notes.append(number)
 
     @concoord.when(lambda self: True)
-    def note_by_gateway(self, number: int) -> None:
+    def note_when_ready(self, number: int) -> None:
         self.notes.append(number)
 
     def all(self) -> list[int]:
@@ -211,7 +211,7 @@ def test_calls_by_remote_are_executed_in_the_order_in_which_they_were_made() -> 
     record: Any = concoord.replicated(Record).remote()
     for number in range(0, 60, 3):
         record.note.remote(number, bytes(200_000))
-        record.note_by_gateway.remote(number + 1)
+        record.note_when_ready.remote(number + 1)
         record.note.remote(number + 2)
         time.sleep(0.02 * (number % 4))
     assert ray.get(record.all.remote()) == list(range(60))

@@ -218,6 +218,7 @@ def node_without_members() -> None:
             started.touch()
             while started.exists():  # At the latest until the test kills the node.
                 time.sleep(0.1)
+        ray.get(concoord.Event.remote().wait.remote(timeout=0.5), timeout=60)  # Its ref comes from a gateway.
         return ray.get(counter.increment.remote(), timeout=60)
 
     def has_gateway() -> bool:

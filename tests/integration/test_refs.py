@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from pathlib import Path
+from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from concoord_ray.ray_private import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Journal, Tally
 from tests.integration.waiting import until
@@ -72,6 +76,37 @@ def test_a_ref_can_be_given_to_a_task() -> None:
         return 2 * value
 
     assert ray.get(double.remote(Tally.remote(20).increment.remote()), timeout=60) == 42
+
+
+def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it() -> None:
+    """A worker with ``max_calls`` exits only when it has no refs left."""
+
+    @ray.remote(max_calls=1)
+    def call(values: Any) -> tuple[int, dict[ray.ObjectRef[Any], str]]:
+        def ready(key: str) -> ray.ObjectRef[Any]:
+            made = until(lambda: [ref] if type(ref := values.__getitem__.remote(key)) is ReadyRef else None)
+            return cast("ray.ObjectRef[Any]", made[0])
+
+        with patch("concoord_ray.client.client._BRIEFLY_S", 30):
+            return os.getpid(), {ref: ref.hex() for ref in map(ready, ("bytes", "set", "missing"))}
+
+    @ray.remote
+    def pass_on(value: Any, refs: list[ray.ObjectRef[Any]]) -> Any:
+        return value, refs[0], ray.get(refs[0])
+
+    values: Any = concoord.Map.remote()
+    values["bytes"], values["set"] = b"x", {1}
+    pid, refs = ray.get(call.remote(values), timeout=60)
+    until(lambda: not Path(f"/proc/{pid}").exists())
+    plain, pickled, failed = refs
+    assert all(ref.hex() == name for ref, name in refs.items())
+    ray.cancel(plain)
+    assert ray.wait([plain, failed], num_returns=2, timeout=60) == ([plain, failed], [])
+    assert ray.get(pass_on.remote(plain, [pickled]), timeout=60) == (b"x", pickled, {1})
+    with pytest.raises(KeyError, match="missing"):
+        ray.get(failed, timeout=60)
+    with pytest.raises(TypeError, match="ObjectRef inside of another argument"):
+        values["ref"] = [plain]
 
 
 def test_calls_of_one_process_are_applied_in_the_order_of_submission() -> None:
@@ -216,6 +251,18 @@ def test_a_grant_that_was_ready_before_its_ref_was_dropped_is_kept() -> None:
         assert ray.wait([lock.acquire.remote()], timeout=30)[0]
         assert lock.locked()
         lock.release()
+
+
+def test_remote_waits_for_no_reply_on_an_event_loop_or_behind_an_unanswered_call() -> None:
+    semaphore = taken_semaphore()
+
+    async def on_loop() -> ray.ObjectRef[Any]:
+        return semaphore.acquire.remote()
+
+    with patch("concoord_ray.client.client._BRIEFLY_S", 600):  # Longer than the test may take.
+        refs = [asyncio.run(on_loop()), semaphore.acquire.remote()]
+    semaphore.release(2)
+    assert ray.get(refs, timeout=30) == [True, True]
 
 
 def test_a_waiting_call_whose_ref_a_task_holds_is_granted() -> None:
