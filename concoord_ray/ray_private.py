@@ -266,7 +266,7 @@ class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
 
     __slots__ = ("_parts",)
 
-    def __init__(self, key: bytes, address: bytes, answer: bytes) -> None:
+    def __init__(self, key: bytes, address: Any, answer: bytes) -> None:
         worker: Any = ray._private.worker.global_worker
         worker.check_connected()
         super().__init__(key, address, "", skip_adding_local_ref=False)

@@ -91,7 +91,9 @@ def _hide_token(arguments: Sequence[str]) -> None:
     except argparse.ArgumentError:  # The command's own parser reports it.
         return
     if found.token:
-        os.environ[import_module("concoord_ray.client.ticket").TOKEN_VARIABLE] = found.token
+        from concoord_ray.client.ticket import TOKEN_VARIABLE  # noqa: PLC0415
+
+        os.environ[TOKEN_VARIABLE] = found.token
         os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others])
 
 

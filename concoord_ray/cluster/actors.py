@@ -18,7 +18,6 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
 
 import msgspec
@@ -41,7 +40,6 @@ from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
 from concoord_ray.ray_private import draining_nodes
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.node import exit_broken
-from concoord_ray.storage.durable import retire_data
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
@@ -154,13 +152,6 @@ Revive = Callable[[Plan], object]
 
 _decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
 
-#: The class of each role. A process imports only its own: all of them take twice as long as an acceptor's.
-_ROLES = {
-    Role.ACCEPTOR: "concoord_ray.roles.acceptor:AcceptorRole",
-    Role.REPLICA: "concoord_ray.roles.replica:ReplicaRole",
-    Role.REGISTRY: "concoord_ray.roles.registry:RegistryRole",
-    Role.GATEWAY: "concoord_ray.client.gateway:GatewayRole",
-}
 logger = logging.getLogger(__name__)
 
 #: The concurrency group (an event loop of its own) that answers ``describe``.
@@ -258,6 +249,25 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
     return described
 
 
+def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
+    """Import the class of one role: all of them take twice as long as an acceptor's, and clients need none."""
+    if role is Role.ACCEPTOR:
+        from concoord_ray.roles.acceptor import AcceptorRole  # noqa: PLC0415
+
+        return AcceptorRole
+    if role is Role.REPLICA:
+        from concoord_ray.roles.replica import ReplicaRole  # noqa: PLC0415
+
+        return ReplicaRole
+    if role is Role.REGISTRY:
+        from concoord_ray.roles.registry import RegistryRole  # noqa: PLC0415
+
+        return RegistryRole
+    from concoord_ray.client.gateway import GatewayRole  # noqa: PLC0415
+
+    return GatewayRole
+
+
 class RoleActor:
     """The Ray actor around one role.
 
@@ -294,7 +304,7 @@ class RoleActor:
 
     async def _start(self, boot: Boot, place: HostInfo) -> bool:
         try:
-            role = resolve_name(_ROLES[boot.role])(boot, place, self._discovery)
+            role = _class_of(boot.role)(boot, place, self._discovery)
             await role.start()
         except Exception as error:
             is_known = str(error) == self._fault
@@ -357,6 +367,8 @@ class RoleActor:
 
     async def retire_data(self) -> None:
         """Set aside this node's data of former members of this role, so that no restart finds them."""
+        from concoord_ray.storage.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
+
         boot = self._boot
         run = await asyncio.to_thread(records.find_run, Plan.of(boot))
         if run is None or run.layout is None:

@@ -283,7 +283,7 @@ def _open_storage(boot: Boot) -> DurableStorage:
             directory, ensemble=boot.ensemble, role=boot.role, index=boot.index, incarnation=secrets.randbits(63)
         )
 
-    def mended(directory: Path) -> DurableStorage:
+    def opened_or_reset(directory: Path) -> DurableStorage:
         try:
             return opened(directory)
         except StorageCorrupt as error:
@@ -291,4 +291,4 @@ def _open_storage(boot: Boot) -> DurableStorage:
             logger.critical("%s The data are kept in %s; this acceptor comes back as a new one.", error, aside)
             return opened(directory)
 
-    return open_furthest(boot.data_directory(), mended)
+    return open_furthest(boot.data_directory(), opened_or_reset)

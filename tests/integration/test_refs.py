@@ -9,7 +9,7 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -84,8 +84,7 @@ def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it(
     @ray.remote(max_calls=1)
     def call(values: Any) -> tuple[int, dict[ray.ObjectRef[Any], str]]:
         def ready(key: str) -> ray.ObjectRef[Any]:
-            made = until(lambda: [ref] if type(ref := values.__getitem__.remote(key)) is ReadyRef else None)
-            return cast("ray.ObjectRef[Any]", made[0])
+            return until(lambda: [ref for ref in [values.__getitem__.remote(key)] if type(ref) is ReadyRef])[0]
 
         with patch("concoord_ray.client.client._BRIEFLY_S", 30):
             return os.getpid(), {ref: ref.hex() for ref in map(ready, ("bytes", "set", "missing"))}
