@@ -80,17 +80,17 @@ class Attachment:
         """Return whether calls can be made over it."""
         return not self.client.is_closed and self._is_connected()
 
-    def own_refs(self) -> OwnRefs | None:
-        """Return the source of the refs that this process resolves itself, if it can."""
+    def check_has_ray(self) -> None:
+        """Raise ConfigurationError if this process cannot have ObjectRefs."""
         if self._is_inherited:
             raise ConfigurationError(
                 "This process was forked from one that uses Ray, which does not work in forked children. Call "
                 "handle.method(...) or await handle.method.aio(...) here, or start the process by 'spawn'."
             )
-        return self._own_refs
 
     @functools.cached_property
-    def _own_refs(self) -> OwnRefs | None:
+    def own_refs(self) -> OwnRefs | None:
+        """The source of the refs that this process resolves itself, if it can."""
         return own_refs()
 
     def gateway(self) -> Any:

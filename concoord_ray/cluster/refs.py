@@ -42,25 +42,24 @@ def start_for_ref(
 
     ``handles`` keep the objects that it uses alive until then.
     """
-    client, own_refs = attachment.client, attachment.own_refs()
+    client = attachment.client
     window = client.windows[call.flags & PARKS]
 
     def finished() -> None:
         window.leave(call)
         handles.clear()
 
+    attachment.check_has_ray()
     client.check_open()
     window.wait(call)
     try:
         window.enter(call)
         if arguments:
             _begin_with_values(client, call, arguments, handles)
-        elif own_refs is None:
-            client.begin(call)
-        elif not (call.flags & _CANCELLABLE or is_worker()):
-            return _by_driver(client, own_refs, call, finished)
-        elif client.run_briefly(call):
-            ref = own_refs.ready(_value_of(call))
+        elif not (call.flags & _CANCELLABLE or is_worker()) and attachment.own_refs is not None:
+            return _by_driver(client, attachment.own_refs, call, finished)
+        elif client.run_briefly(call) and attachment.own_refs is not None:
+            ref = attachment.own_refs.ready(_value_of(call))
             finished()
             call.is_taken = True
             return ref
