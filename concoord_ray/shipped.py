@@ -22,6 +22,7 @@ R = TypeVar("R")
 
 if TYPE_CHECKING:
     import typing_extensions
+    from ray import ObjectRef
     from typing_extensions import Self, Unpack
 
     K = typing_extensions.TypeVar("K", default=Any)
@@ -58,6 +59,12 @@ if TYPE_CHECKING:
         def __call__(self, key: K, default: V) -> V: ...
 
         def __call__(self, key: K, default: Any = None) -> Any: ...
+
+        def remote(self, key: K | ObjectRef[K], default: V | ObjectRef[V] | None = None) -> ObjectRef[V | None]: ...
+
+        async def aio(self, key: K, default: V | None = None) -> V | None: ...
+
+        def options(self, *, timeout: float | None = None, **of_ray: Any) -> Self: ...
 
     class Counter(_Shipped):
         def __init__(self, value: int = 0) -> None: ...

@@ -63,6 +63,8 @@ async def containers() -> None:
     assert_type(flags["a"], int)
     assert_type(flags.get("a"), int | None)
     assert_type(flags.get("a", 0), int)
+    assert_type(ray.get(flags.get.remote("a")), int | None)
+    assert_type(await flags.get.options(timeout=1).aio("a", default=0), int | None)
     assert_type(ray.get(flags.keys.remote()), list[str])
     async for change in flags.watch():
         assert_type(change.value, int | None)
@@ -72,6 +74,8 @@ async def containers() -> None:
     concoord.Queue.remote().put(object())
 
     flags.set("a", "b")  # type: ignore[arg-type]
+    flags.get.remote("a", nonsense=1)  # type: ignore[call-arg]
+    await flags.get.options(timeout=1).aio(1)  # type: ignore[arg-type]
     flags[1] = 1  # type: ignore[index]
     jobs.put.remote("text")  # type: ignore[call-overload]
     concoord.Set[int].remote().add("a")  # type: ignore[arg-type]
