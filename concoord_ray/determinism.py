@@ -76,10 +76,10 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> No
     if sure and determinism == "refuse":
         told = "\n".join(map(str, sure))
         if all(finding.rule.can_run for finding in sure):
-            told += '\nIf it is right as it is, decorate the class with @concoord.replicated(determinism="warn").'
+            told += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
         raise NotDeterministic(told)
     for finding in found:
-        text = f'{finding} (@concoord.replicated(determinism="ignore") keeps quiet.)'
+        text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))
 
 
@@ -116,13 +116,13 @@ _RULES = (
     Rule("creates an id that differs between replicas",
          "use uuid.UUID(int=concoord.random().getrandbits(128)), or pass it as an argument", """
         uuid: uuid1 uuid4 uuid6 uuid7 getnode"""),
-    Rule("holds up every call of the ensemble",
-         _LATER, "time: sleep"),
+    Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
     Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
     Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
          "callers hold it between calls, give them a concoord.Lock.remote()",
          "threading: Lock RLock; asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
-    *(Rule("waits in its own process", f"give callers a concoord.{name}.remote(...) instead; or keep a plain {state}, "
+    *(Rule("uses a synchronization primitive of its own process",
+           f"give callers a concoord.{name}.remote(...) instead; or keep a plain {state}, "
            f"and put @concoord.when(lambda self: {guard}) above the method that waits",
            f"threading: {name}; asyncio: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
       for names, state, guard in (("Semaphore BoundedSemaphore", "count", "self.free > 0"),
@@ -138,7 +138,7 @@ _RULES = (
         threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
         concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
         queue: SimpleQueue"""),
-    Rule("reaches out of the replicated state", "do it in the caller, and pass the result as an argument", """
+    Rule("does input or output", "do it in the caller, and pass the result as an argument", """
         builtins: open input breakpoint; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
         pathlib.Path: cwd exists glob home is_dir is_file iterdir mkdir open read_bytes read_text rename resolve rglob
@@ -153,7 +153,7 @@ _RULES = (
          "builtins: id", is_sure=False),
     Rule("takes a hash, which differs between replicas for strings, bytes and objects",
          "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False),
-    Rule("writes once on every replica, and again when a replica catches up", "write in the caller", """
+    Rule("writes once on every replica, and again when a replica catches up", "log or print in the caller", """
         builtins: print; logging: debug info warning error exception critical log;
         logging.Logger: debug info warning error exception critical log""", is_sure=False),
 )

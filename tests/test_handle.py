@@ -9,7 +9,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.handle import Handle, Method
-from concoord_ray.objects import Counter, Map
+from concoord_ray.objects import Counter, Map, RateLimiter
 from concoord_ray.rsm.command import ObjectInfo
 from concoord_ray.rsm.methods import method_flags
 from tests.members import members
@@ -43,6 +43,12 @@ def test_handles_have_the_operators_of_their_class(monkeypatch: pytest.MonkeyPat
     assert bool(prices) is bool(a_handle()) is True
     with pytest.raises(TypeError, match="not subscriptable"):
         a_handle()["bread"]  # type: ignore[index]
+
+
+def test_a_with_block_names_the_method_that_the_object_lacks() -> None:
+    limiter: Handle[Any] = Handle("default", "an id", ObjectInfo(7, "api", "RateLimiter", method_flags(RateLimiter)))
+    with pytest.raises(TypeError, match="has no release method"), limiter:
+        pass
 
 
 @pytest.mark.parametrize("name", ["", 5])

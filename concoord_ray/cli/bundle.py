@@ -100,7 +100,7 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
     """
     version = metadata.version(_OURS)
     if "+" in version:
-        raise ConfigurationError("This is a bundle itself. Write others where concoord_ray is installed.")
+        raise ConfigurationError("A bundle cannot create bundles: run this where concoord_ray is installed.")
     distributions = needed_by(*_OF_CLIENTS)
     if kind == "server":
         distributions = needed_by(f"{_OURS}[dns]")

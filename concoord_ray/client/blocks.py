@@ -244,8 +244,8 @@ class ObjectManager(ContextManager):
     def concoord_taking(self) -> Taking:
         """See ``ContextManager``. Uses ``acquire_fenced`` if there is one, else ``acquire``."""
         methods = self.concoord_methods()
-        if "release" not in methods or "acquire" not in methods:
-            raise TypeError(f"{self!r} has no acquire and release, so it is not a context manager")
+        if missing := [name for name in ("acquire", "release") if name not in methods]:
+            raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
         is_fenced = "acquire_fenced" in methods
         return self.concoord_taking_by("acquire_fenced" if is_fenced else "acquire", "release", token=is_fenced)
 

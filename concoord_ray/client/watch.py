@@ -46,7 +46,7 @@ class Watch(Generic[K, V]):
 
     def _take(self) -> Change[K, V]:
         if not self._received:
-            raise CallTimeout(f"{self._watched!r} has not changed for {self._timeout_s} s. The watch can go on.")
+            raise CallTimeout(f"{self._watched!r} has not changed for {self._timeout_s} s. The watch is still usable.")
         self.version = self._received[0].version
         return self._received.popleft()
 

@@ -295,8 +295,8 @@ def resize(
     while _layout_to_resize(plan).is_resizing or _has_former_members(plan):
         if time.monotonic() > until_s:
             raise CallTimeout(
-                f"The ensemble {plan.name!r} is not of the new size yet; it goes on towards it. concoord.status() says "
-                f"who is missing."
+                f"The ensemble {plan.name!r} has not reached the new size yet; the resize continues. "
+                f"concoord.status() says who is missing."
             )
         time.sleep(_LOOK_AGAIN_S)
     return gather_status(plan)
@@ -354,8 +354,8 @@ def drain(node_id: str, timeout_s: float) -> None:
         while records.is_held_by(plan) and (why := _why_needed(plan, node_id)):
             if time.monotonic() > until_s:
                 raise CallTimeout(
-                    f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain goes on; to end it: "
-                    f"concoord drain --undo {node_id[:8]}"
+                    f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
+                    f"cancel it: concoord drain --undo {node_id[:8]}"
                 )
             time.sleep(2 * _LOOK_AGAIN_S)
 

@@ -159,7 +159,7 @@ def check_implicit_start(name: str) -> None:
     text = os.environ.get(variable, "").strip()
     if text.lower() in ("0", "false", "no", "off"):
         raise ConfigurationError(
-            f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={text} forbids to start one "
+            f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={text} forbids starting one "
             f"here. Wait for it with 'concoord status --wait-ready', or start it with 'concoord init'."
         )
     if text.lower() not in ("", "1", "true", "yes", "on"):

@@ -103,8 +103,9 @@ class History(Primitive):
             if version > self.version:
                 why = "That version is of another object, or from before a recovery"
             raise HistoryLost(
-                f"The changes after version {version} are not available, only those after versions {earliest} to "
-                f"{self.version}. {why}. Call watch() without a version, then read the object's contents again."
+                f"The changes after version {version} are not available: a watch can start after any version from "
+                f"{earliest} to {self.version}. {why}. Call watch() without a version, then read the object's contents "
+                f"again."
             )
         if version == self.version and timeout_s != 0:
             parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s)

@@ -166,7 +166,9 @@ class Map(Watchable[K, V]):
 
     ``ttl`` is an entry's time to live in seconds of ``concoord.now()``; None means forever. Each write of an entry sets
     it anew. An expired entry is gone for all calls. ``keys``, ``values`` and ``items`` return lists, in order of
-    insertion. Keys must be hashable.
+    insertion. Keys must be hashable. ``Dict`` is another name for this class.
+
+    The constructor's ``ttl`` applies only to ``items``: it is not a default for later writes.
 
     A timer frees expired entries and tells watchers: within 0.05 s, plus a second for each 50,000 that have a ``ttl``.
     """
@@ -450,7 +452,7 @@ class Set(Generic[K]):
 
 def _checked_ttl(ttl: float | None) -> float | None:
     if ttl is not None and not ttl > 0:
-        raise ValueError(f"ttl={ttl!r}: an entry's time to live is a positive number of seconds, or None for ever")
+        raise ValueError(f"ttl={ttl!r}: an entry's time to live is a positive number of seconds, or None for no limit")
     return None if ttl is None else float(ttl)
 
 

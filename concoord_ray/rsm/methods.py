@@ -320,7 +320,7 @@ def check_names(cls: type, methods: Mapping[str, int]) -> None:
         if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
             raise ConfigurationError(
                 f"{cls.__qualname__}.{name} could not be called: {name!r} is an attribute of every handle. Give the "
-                f"method another name, or, if only other methods call it, one that begins with _."
+                f"method another name, or, if only other methods call it, one that starts with _."
             )
 
 

@@ -185,7 +185,7 @@ class DSemaphore(Primitive):
         Raises ValueError if ``n`` is below one, or more than a bounded semaphore has.
         """
         if type(blocking) is int and blocking > 1:
-            raise TypeError(f"acquire({blocking}) would take one permit: say acquire(n={blocking}) for {blocking}")
+            raise TypeError(f"acquire({blocking}) would take one permit: write acquire(n={blocking}) for {blocking}")
         timeout_s = semaphore_timeout_s(blocking, timeout)
         n = at_least_one(n)
         self._check_can_be_had(n)

@@ -51,7 +51,7 @@ def test_a_resize_that_cannot_be_placed_leaves_nothing_behind(own_ensemble: Make
 
 def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("orphaned", acceptors=1, replicas=1)
-    with pytest.raises(concoord.CallTimeout, match="not of the new size yet"):
+    with pytest.raises(concoord.CallTimeout, match="not reached the new size yet"):
         ensemble.resize(acceptors=2, timeout_s=0.0)
     actors.kill(plan_of(ensemble).reconciler_name)
     until(lambda: ensemble.status().is_ready)
