@@ -78,7 +78,7 @@ def _warn_of_loop() -> None:
         _warned.add(place)
         logger.warning(
             "%s:%d: a blocking call waits on a running event loop, and holds up all that runs there. If what it waits "
-            "for has to come from another coroutine, it waits for ever. Use 'await handle.method.aio(...)', and 'async "
+            "for has to come from another coroutine, it never returns. Use 'await handle.method.aio(...)', and 'async "
             "with' instead of 'with'.",
             *place,
         )
