@@ -614,8 +614,8 @@ def value(result: Any, objects: Callable[[], codec.Objects] = dict) -> Answer:
         if type(result) is CoroutineType:
             result.close()  # Else Python warns that it was never awaited.
             return raised(TypeError("the result is a coroutine: await it in the method"))
-        said = codec.said(error)
-        return raised(TypeError(f"the method's result cannot be pickled: {type(error).__name__}: {said}"))
+        text = "the call was executed, and its changes stay, but its result cannot be pickled"
+        return raised(TypeError(f"{text}: {type(error).__name__}: {codec.said(error)}"))
 
 
 def raised(error: BaseException) -> Answer:

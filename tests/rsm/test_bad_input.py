@@ -262,6 +262,10 @@ def test_misbehaving_results_are_returned_or_raise_an_error(what: Callable[[], A
         assert said in str(error(reply))
 
 
+def test_the_error_for_an_unpicklable_result_says_that_the_method_ran() -> None:
+    assert "was executed, and its changes stay" in str(error(ask(lambda: None, "steps")))
+
+
 def test_unpickling_a_result_cannot_end_the_process() -> None:
     payload = codec.encode(ExitsWhenUnpickled())
     with pytest.raises(ConcoordError, match=r"was executed.*SystemExit"):
