@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,10 +23,12 @@ from concoord_ray.cluster.restart import (
     scan_disk,
     usable,
 )
+from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Joined, Member, Role, View
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.acceptor import manifest_of
+from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.storage.durable import FILE_NAME
 from concoord_ray.storage.files import HAS_BEGUN
 from tests.storage.pieces import flip, opened
@@ -88,6 +91,20 @@ def test_judge_refuses_data_of_an_earlier_version(tmp_path: Path) -> None:
         data.append([Joined(FIRST)])
     with pytest.raises(ConfigurationError, match=f"earlier version of concoord_ray wrote {directory.parent}, and only"):
         judge(str(tmp_path), NAME, finds(disk))
+
+
+def test_judge_refuses_data_of_another_python_without_any_snapshot(tmp_path: Path) -> None:
+    """A replica would run the compiled code in the log, and write snapshots that the right Python refuses."""
+    boot = Boot(NAME, ENSEMBLE, b"s" * 32, Config(storage=str(tmp_path)), Role.ACCEPTOR, 0, "namespace")
+    disk, minor = Disk(tmp_path), sys.version_info.minor
+    with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE) as data:
+        data.append([manifest_of(boot, FIRST), Joined(FIRST)])
+    found = finds(disk)
+    assert judge(str(tmp_path), NAME, found)[0] is not None
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(sys, "version_info", SimpleNamespace(minor=minor + 1))
+        with pytest.raises(ConfigurationError, match=rf"written by Python 3\.{minor},"):
+            judge(str(tmp_path), NAME, found)
 
 
 def test_judge_reports_an_ensemble_without_a_manifest_beside_a_complete_one(disk: Disk, tmp_path: Path) -> None:

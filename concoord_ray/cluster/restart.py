@@ -32,6 +32,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+import sys
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -135,6 +136,7 @@ def find_data(storage: str, name: str, until_s: float) -> Run | None:
     Raises ConfigurationError:
 
     - if there are two ensembles, and neither was recovered from the other;
+    - if another version of Python wrote the data;
     - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
       more;
     - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
@@ -227,6 +229,12 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
             f"{', '.join(sorted(manifests))}. Move all but one of these directories elsewhere, on every node."
         )
     ((ensemble, manifest),) = manifests.items()
+    if manifest.python not in (0, sys.version_info.minor):
+        raise ConfigurationError(
+            f"{directory_of(storage, name, ensemble)} was written by Python 3.{manifest.python}, and this is "
+            f"3.{sys.version_info.minor}; its log holds compiled code. Start the ensemble with the Python that it had. "
+            f"To change it, call backup() there, and recover(source=...) here."
+        )
     size, nodes, missing = put_together(manifest, [(node, kept) for node, kept in finds if kept.ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)

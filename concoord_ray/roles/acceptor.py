@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -271,8 +272,8 @@ def _summary(record: Record) -> str:
 
 def manifest_of(boot: Boot, view: View) -> Manifest:
     """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
-    config = msgspec.msgpack.encode(boot.config)
-    return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced)
+    config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
+    return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced, python)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:

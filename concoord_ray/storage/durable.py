@@ -584,6 +584,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     view: View
     #: The ensembles that it was recovered in place of: a restart ignores their data, readable or not.
     replaced: tuple[str, ...] = ()
+    #: The minor version of the Python (11 of 3.11) whose compiled code is in the log; 0 if it was not recorded.
+    python: int = 0
 
 
 class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
