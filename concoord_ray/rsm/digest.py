@@ -46,6 +46,9 @@ MAX_DEPTH = 100
 #: A set has no order, so it cannot be sampled. It counts as a whole if it fits into the room that is left (for a set of
 #: plain values: into this multiple of the room), else by its size.
 SET_FACTOR = 16
+#: A dict or deque is sampled among so many of its newest entries. To skip an entry writes to its reference count, which
+#: copies a page that the standby shares: a million entries would pause all calls for up to a second.
+REACH = 10_000
 
 address = id  # Tells types and objects apart: comparing or hashing them may run code of users.
 PLAIN = frozenset(map(address, PLAIN_TYPES))
@@ -121,10 +124,19 @@ def type_name(kind: type) -> str:
 
 
 def _items(base: Any) -> Callable[[Any, int, int], list[Any]]:
-    return lambda value, start, stop: list(chain.from_iterable(islice(base.items(value), start, stop)))
+    def cut(value: Any, start: int, stop: int) -> list[Any]:
+        items = base.items(value)
+        return list(chain.from_iterable(islice(reversed(items) if len(items) > REACH else items, start, stop)))
+
+    return cut
 
 
-#: Functions that return the length, and the entries from one position to another.
+def _queued(value: Any, start: int, stop: int) -> list[Any]:
+    entries = deque.__reversed__(value) if deque.__len__(value) > REACH else deque.__iter__(value)
+    return list(islice(entries, start, stop))
+
+
+#: Functions that return the length, and the entries from one position to another: the newest first beyond ``REACH``.
 _CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], list[Any]]]] = {
     "list": (list.__len__, lambda value, start, stop: list.__getitem__(value, slice(start, stop))),
     "tuple": (tuple.__len__, lambda value, start, stop: list(tuple.__getitem__(value, slice(start, stop)))),
@@ -132,7 +144,7 @@ _CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], lis
     "collections.Counter": (dict.__len__, _items(dict)),
     "collections.defaultdict": (dict.__len__, _items(dict)),
     "collections.OrderedDict": (dict.__len__, _items(OrderedDict)),
-    "collections.deque": (deque.__len__, lambda value, start, stop: list(islice(deque.__iter__(value), start, stop))),
+    "collections.deque": (deque.__len__, _queued),
 }
 _SETS: dict[str, Any] = {"set": set, "frozenset": frozenset}
 #: Functions that return all items in one dimension.
@@ -298,7 +310,8 @@ class _Walk:
             if size > SET_FACTOR * room or not _are(PLAIN, keys):
                 return self._add_set(size, iter(dict.items(value)), room)
         self.tokens.append(encode_plain(size))
-        parts = self._sample(size, room, functools.partial(cut, value))[:room]
+        reach = size if base in ("list", "tuple") else min(size, max(room, REACH))
+        parts = self._sample(reach, room, functools.partial(cut, value))[:room]
         if _are(_NUMBERS, parts):
             self.tokens += map(_plain, parts)
             return len(parts)

@@ -33,7 +33,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.rsm import context
-from concoord_ray.rsm.digest import MAX_DEPTH, digest, spread
+from concoord_ray.rsm.digest import MAX_DEPTH, REACH, digest, spread
 from tests.rsm.log import Client, Handle, Log, calling
 
 BUDGET = 100_000
@@ -588,6 +588,18 @@ def test_sampled_digests_find_any_difference_with_some_seed(kind: str) -> None:
         other = make(place)
         assert of(other) != of(same)
         assert any(of(other, 60, seed * 1000) != of(same, 60, seed * 1000) for seed in range(3000)), place
+
+
+@pytest.mark.parametrize("make", [dict.fromkeys, collections.deque], ids=["dict", "deque"])
+def test_a_sample_does_not_walk_to_the_oldest_entries(make: Callable[[Any], Any]) -> None:
+    """The walk would write to each entry, and so copy all memory that the executor shares with its standby."""
+    numbers = list(range(3 * REACH))
+    same = make(numbers)
+    old = make([-1 - n if n < 2 * REACH else n for n in numbers])
+    new = make([n if n < 2 * REACH else -n for n in numbers])
+    for seed in range(20):
+        assert of(old, 60, seed) == of(same, 60, seed) != of(new, 60, seed)
+    assert of(old) != of(same), "with room for all, all count"
 
 
 def test_sampled_digests_always_find_a_different_length() -> None:
