@@ -240,6 +240,10 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
                 "The handle of a Ray actor cannot be replicated, since that would not keep the actor alive. Give the "
                 "actor a name and lifetime='detached', and store the name for ray.get_actor."
             )
+        if kind is io.TextIOWrapper:  # cloudpickle would turn it into a StringIO with the file's present contents.
+            if obj in (sys.stdout, sys.stderr):
+                return NotImplemented
+            raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
         if kind is ModuleType:
             return _internals.subimport, (obj.__name__,)
         if kind is not LruCache:

@@ -408,3 +408,11 @@ def test_enum_arguments_are_the_members_that_methods_use() -> None:
     client = log.open()
     created = result(client.ask(creation(Map)))
     assert result(client.ask(calling(created.object_id, "move", Planet.MARS))) == (True, 6.4)
+
+
+def test_an_open_file_is_refused_but_a_standard_stream_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    with open(__file__) as file:
+        with pytest.raises(TypeError, match="open file"):
+            codec.encode([file])
+        monkeypatch.setattr(sys, "stderr", file)
+        assert codec.decode(codec.encode([file]), no_handles) == [file]
