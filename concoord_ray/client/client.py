@@ -55,8 +55,6 @@ _LOOK_INTERVAL_S = 0.5
 _POLL_S = 0.005
 #: Duration of a blocking call on a running event loop before a warning.
 _LOOP_HELD_UP_S = 0.5
-#: The longest that ``run_briefly`` blocks: a few times what Ray takes to submit a task.
-_BRIEFLY_S = 0.003
 #: A burst of calls leaves in parts of this many, so that the leader works on one while the next is made.
 _BURST_CALLS = 128
 _IN_FINALIZER = (
@@ -224,14 +222,14 @@ class Client:
             _warn_of_loop()
         call.wait()
 
-    def run_briefly(self, call: PendingCall) -> bool:
-        """Start a call, and return whether it has ended within a moment.
+    def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
+        """Start a call, and return whether it has ended within ``wait_s``.
 
         It does not wait on an event loop, nor behind an unanswered call: a burst of calls is held up only once.
         """
         may_wait = not self._inbox and self.caller.newest is None and asyncio._get_running_loop() is None
         self.begin(call)
-        return may_wait and call.wait(_BRIEFLY_S)
+        return may_wait and call.wait(wait_s)
 
     def call(self, command: Command, *, readonly: bool = False, timeout_s: float | None = None, flags: int = 0) -> Any:
         """Make a call and wait for its result. A timeout or an interrupt (Ctrl-C) cancels the call.

@@ -26,6 +26,10 @@ from concoord_ray.rsm.command import PLAIN, Call, MethodFlag, Outcome, Reply
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
 _TAKES = int(MethodFlag.TAKES)
 _CANCELLABLE = PARKS | _TAKES
+#: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task;
+#: longer for an acquire, whose caller can do little without the grant.
+_WAIT_FOR_REPLY_S = 0.003
+_WAIT_FOR_GRANT_S = 0.01
 #: Larger results would hold up the client's loop, since Ray copies them several times.
 _LARGE_BYTES = 1 << 20
 
@@ -44,6 +48,7 @@ def start_for_ref(
     """
     client = attachment.client
     window = client.windows[call.flags & PARKS]
+    wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
 
     def finished() -> None:
         window.leave(call)
@@ -58,7 +63,7 @@ def start_for_ref(
             _begin_with_values(client, call, arguments, handles)
         elif not (call.flags & _CANCELLABLE or is_worker()) and attachment.own_refs is not None:
             return _by_driver(client, attachment.own_refs, call, finished)
-        elif client.run_briefly(call) and attachment.own_refs is not None:
+        elif client.run_briefly(call, wait_s) and attachment.own_refs is not None:
             ref = attachment.own_refs.ready(_value_of(call))
             finished()
             call.is_taken = True
