@@ -176,7 +176,7 @@ class Method(Generic[P, R]):
         """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
 
         Outside of an event loop it may wait for the reply, since a ref that is ready at once is cheaper: up to 3 ms, or
-        10 ms if the call acquires something.
+        20 ms if the call acquires something.
 
         A call that acquires something, as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef is
         gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. What is granted before Ray

@@ -1,9 +1,9 @@
 """The gateway, an actor on the caller's node: a mailbox for ``ObjectRef``s, and a watcher of local processes.
 
 No call passes through it. Ray resolves a ref, and lets it be cancelled, only if it belongs to a task. So ``.remote()``
-makes its call like any other, starts a task here that just waits (``GatewayRole.collect``), and posts the result
-(``GatewayClient``). The caller keeps the result until the ref has resolved. If the gateway dies, Ray runs the tasks
-again, and the callers post again.
+makes its call like any other. Unless the reply comes at once, it starts a task here that just waits
+(``GatewayRole.collect``), and posts the result (``GatewayClient``). The caller keeps the result until the ref has
+resolved. If the gateway dies, Ray runs the tasks again, and the callers post again.
 
 An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
 and a worker disconnects when it runs no task that uses the ensemble.

@@ -26,10 +26,10 @@ from concoord_ray.rsm.command import PLAIN, Call, MethodFlag, Outcome, Reply
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
 _TAKES = int(MethodFlag.TAKES)
 _CANCELLABLE = PARKS | _TAKES
-#: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task;
-#: longer for an acquire, whose caller can do little without the grant.
+#: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003
-_WAIT_FOR_GRANT_S = 0.01
+#: The same for an acquire, whose caller can do little without the grant. The gateway adds a tenth to a wait this long.
+_WAIT_FOR_GRANT_S = 0.02
 #: Larger results would hold up the client's loop, since Ray copies them several times.
 _LARGE_BYTES = 1 << 20
 
