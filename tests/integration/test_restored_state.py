@@ -128,14 +128,16 @@ def test_status_names_an_object_that_cannot_be_restored_until_it_can(
     def now() -> MemberStatus:
         return concoord.status(name).replicas[follower.index]
 
+    def failed_restore() -> str:
+        """The obstacle may also fail another replica's trial of a snapshot, which is reported until the restore."""
+        fault = now().fault or ""
+        return fault if "ZeroDivisionError: in the way (raised in " in fault else ""
+
     until(lambda: list(data.glob(f"*/*/replica-{follower.index}/snapshot-*")))
     obstacle.touch()
     kill(follower)
     for already in range(300, 303):
-        fault = until(lambda: now().fault)
-        assert fault is not None
-        assert "DelicateState, object 1 called 'counter'" in fault
-        assert "ZeroDivisionError: in the way (raised in " in fault
+        assert "DelicateState, object 1 called 'counter'" in until(failed_restore)
         assert counter.increment() == already + 1
         time.sleep(RETRY_S)  # By then the replica tries again.
     obstacle.unlink()
