@@ -1,4 +1,4 @@
-"""What type checkers accept and refuse. A needless ``ignore`` is an error for both, so each such line must fail."""
+"""Calls that type checkers accept or refuse. A needless ``ignore`` is an error for both, so such lines must fail."""
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
