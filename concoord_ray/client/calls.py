@@ -256,6 +256,11 @@ class Window:
         self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
     @property
+    def is_empty(self) -> bool:
+        """Whether no call is in flight. That of an ObjectRef is, from before the ref is made until it has resolved."""
+        return not self._sizes
+
+    @property
     def is_full(self) -> bool:
         """Whether another call has to wait. One that enters may exceed the bytes that are left."""
         config = self._config

@@ -51,7 +51,7 @@ logger = logging.getLogger(__name__)
 _LEADERLESS_S = 0.2
 #: Interval of checks whether this client is still wanted, and of requests for a session that was refused.
 _LOOK_INTERVAL_S = 0.5
-#: Interval of checks whether the session is open.
+#: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
 #: Duration of a blocking call on a running event loop before a warning.
 _LOOP_HELD_UP_S = 0.5
@@ -391,8 +391,15 @@ class Client:
             self._callbacks.put(None)
 
     async def _shut_down(self) -> None:
-        self._drain()
-        self.caller.abandon()
+        """Fail all calls, and disconnect. A shutdown spares the gateway until then, so its refs can resolve first."""
+        until_s = time.monotonic() + CLOSE_TIMEOUT_S
+        while True:
+            self._drain()
+            self.caller.abandon()
+            is_awaited = self.is_gone and self.caller.gateway.member is not None and time.monotonic() < until_s
+            if not is_awaited or all(window.is_empty for window in self.windows.values()):
+                break
+            await asyncio.sleep(_POLL_S)
         await self.caller.stop()
 
     def _run_callbacks(self) -> None:

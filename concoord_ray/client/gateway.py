@@ -81,6 +81,8 @@ class GatewayRole(LeaderClient):
         self._node_id = place.node_id
         self._mailboxes: dict[str, _Mailbox] = {}
         self._collecting = 0
+        #: Whether no more results are expected, after a shutdown.
+        self._has_left = False
         #: The connected clients, with the time of each one's last claim.
         self._clients: dict[Member, float] = {}
         self._watches = Watches(_WATCHED_PROCESSES, self._client_died)
@@ -98,7 +100,8 @@ class GatewayRole(LeaderClient):
         mailbox = self._mailbox(key)
         self._collecting += 1
         try:
-            await mailbox.is_ready.wait()
+            if not self._has_left:
+                await mailbox.is_ready.wait()
         finally:
             self._collecting -= 1
         if mailbox.result is None:
@@ -114,8 +117,9 @@ class GatewayRole(LeaderClient):
         for client in self._clients:
             self.node.send(client, self._greeting)
         await self.alone()
-        for key in list(self._mailboxes):
-            self._discard(key)
+        self._has_left = True
+        for mailbox in self._mailboxes.values():  # Results stay, for tasks that are still on their way.
+            mailbox.is_ready.set()
 
     async def alone(self) -> None:
         """Wait, for a limited time, until no client is connected and no task waits."""

@@ -100,10 +100,8 @@ class Attachment:
         """
         client, link = self.client, self.client.caller.gateway
         began_s = ask_at_s = time.monotonic()
-        while (member := link.member) is None and not client.is_on_loop:
+        while (member := link.member) is None and not (client.is_on_loop or client.is_closed):
             now_s = time.monotonic()
-            if client.is_closed:
-                raise client.caller.closed_error(may_have_run=True)
             if now_s > began_s + _GATEWAY_TIMEOUT_S:
                 raise OutcomeUnknown(
                     f"This node's gateway, which supplies ObjectRefs, did not start within {_GATEWAY_TIMEOUT_S:.0f} s: "
@@ -115,6 +113,8 @@ class Attachment:
                 client.on_loop(link.use)
                 self._start_gateway()
             time.sleep(_POLL_S)
+        if client.is_closed:  # It may have left the gateway before it knew of this call.
+            raise client.caller.closed_error(may_have_run=True)
         if member is None or member != self._gateway[0]:
             self._gateway = member, self._find_or_start_gateway()
         return self._gateway[1]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from concoord_ray.cluster.attachment import Attachment
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -148,3 +150,25 @@ def test_a_process_finds_the_new_ensemble_after_shutdown_and_init(resident: Any,
     concoord.Semaphore.options(name="semaphore", ensemble=new.name).remote(0)
     concoord.Lock.options(name="lock", ensemble=new.name).remote()
     check(resident, 10, counter)
+
+
+def test_a_ref_that_is_made_during_a_shutdown_ends_with_our_error(
+    own_ensemble: MakeEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    semaphore = concoord.Semaphore.options(ensemble=own_ensemble("replaced", **SMALL).name).remote(0)
+    find_gateway, has_found = Attachment.gateway, threading.Event()
+
+    def find_gateway_and_stall(attachment: Attachment) -> Any:
+        gateway = find_gateway(attachment)
+        has_found.set()
+        until(lambda: attachment.client.is_closed)
+        time.sleep(0.5)  # A shutdown that does not wait for this call has killed the gateway by then.
+        return gateway
+
+    monkeypatch.setattr(Attachment, "gateway", find_gateway_and_stall)
+    with ThreadPoolExecutor(1) as thread:
+        made = thread.submit(semaphore.acquire.remote)
+        assert has_found.wait(PATIENCE_S)
+        concoord.shutdown("replaced")
+    with pytest.raises((concoord.SessionExpired, concoord.OutcomeUnknown)):
+        ray.get(made.result(), timeout=PATIENCE_S)

@@ -75,10 +75,13 @@ def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, monkeypa
     async def main() -> None:
         one = gateway(CLIENT)
         waiting = await collecting(one, "a")
+        one.receive(CLIENT, [Post("b", FIVE)])
         await one.leave()
         assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
-        with pytest.raises(OutcomeUnknown):
-            await waiting
+        assert await one.collect("b") == 5
+        for early_or_late in (waiting, one.collect("c")):
+            with pytest.raises(OutcomeUnknown):
+                await early_or_late
 
     monkeypatch.setattr(gateway_module, "CLOSE_TIMEOUT_S", 0.01)
     asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
