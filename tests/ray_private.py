@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -25,6 +26,7 @@ __all__ = [
     "ray_start_options",
     "raylet_of",
     "session_directory",
+    "worker_logs",
 ]
 
 #: For the head of a ``Cluster``: Ray takes a silent node for dead after 1.5 s instead of half a minute or more.
@@ -67,6 +69,16 @@ def session_directory() -> Path:
     node = ray._private.worker.global_worker.node
     assert node is not None
     return Path(node.get_session_dir_path())
+
+
+def worker_logs(session: Path, pattern: str = "worker-*.err") -> list[str]:
+    """Return the texts of workers' log files. Ray may move those of a dead worker to ``old`` at any moment."""
+    texts = {}
+    for folder in (session / "logs", session / "logs" / "old"):
+        for path in folder.glob(pattern):
+            with contextlib.suppress(FileNotFoundError):
+                texts[path.name] = path.read_text(errors="replace")
+    return list(texts.values())
 
 
 def launcher_schema() -> dict[str, Any]:

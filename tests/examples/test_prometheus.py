@@ -21,6 +21,7 @@ from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, require, run_isolat
 from tests.deploy.test_monitoring import FILES, SERIES
 from tests.integration.members import await_full_strength, kill
 from tests.integration.waiting import until
+from tests.ray_private import worker_logs
 
 ENDPOINT = f"{FIRST}:8080"
 PROMETHEUS = "127.0.0.1:9090"
@@ -103,7 +104,7 @@ def scrape() -> None:
     await_true("count(ray_concoord_elections_total) == 4")
     await_true("sum(ray_concoord_is_leader) == 1 and count(ray_concoord_is_leader) == 3")
     event, *_ = until(lambda: [each for each in find_events("default") if "after replica" in each.text])
-    logs = "".join(path.read_text() for path in OWN.glob("ray/session_latest/logs/worker-*.err"))
+    logs = "".join(worker_logs(OWN / "ray" / "session_latest"))
     assert f"election in 'default': {event.text}" in logs
 
     concoord.shutdown()

@@ -233,9 +233,10 @@ def with_descendants(pid: int) -> list[int]:
     """Return a process and all of its descendants."""
     found = [pid]
     for parent in found:
-        for tasks in Path(f"/proc/{parent}/task").glob("*/children"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has just ended.
-                found += map(int, tasks.read_text().split())
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The process has just ended.
+            for thread in Path(f"/proc/{parent}/task").iterdir():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Or only this thread.
+                    found += map(int, (thread / "children").read_text().split())
     return found
 
 

@@ -23,6 +23,7 @@ import ray
 from concoord_ray.cluster.actors import alive_nodes
 from tests.integration.machines import with_descendants
 from tests.integration.waiting import until
+from tests.ray_private import worker_logs
 
 _BIN = Path(sys.executable).parent
 _MARK = "TEST_RAY_NODE"
@@ -123,7 +124,7 @@ class Nodes:
 
     def reconciler_log(self) -> list[str]:
         """Return the lines that reconcilers have logged."""
-        texts = [path.read_text() for path in self.root.glob("session_latest/logs/worker-*.err")]
+        texts = worker_logs(self.root / "session_latest")
         return [line for text in texts if ":actor_name:ReconcilerActor" in text for line in text.splitlines()]
 
     def _start(self, options: Sequence[str], volume: str, env: Mapping[str, str], attempts: int = 3) -> Node:

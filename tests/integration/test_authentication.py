@@ -22,7 +22,7 @@ from concoord_ray.net.links import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
-from tests.ray_private import session_directory
+from tests.ray_private import session_directory, worker_logs
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -47,8 +47,7 @@ def members() -> list[MemberStatus]:
 
 def logged(member: MemberStatus) -> str:
     """Return the log of the member's process."""
-    found = (session_directory() / "logs").glob(f"worker-*-{member.pid}.*")
-    return "".join(path.read_text(errors="replace") for path in found)
+    return "".join(worker_logs(session_directory(), f"worker-*-{member.pid}.*"))
 
 
 @pytest.mark.parametrize("index", range(4), ids=["replica", "acceptor", "registry", "gateway"])
