@@ -48,9 +48,7 @@ from concoord_ray.errors import (
 )
 
 if TYPE_CHECKING:
-    from concoord_ray.client.watch import Watch
-    from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-    from concoord_ray.decorator import (
+    from concoord_ray.api.decorator import (
         ArgumentsIgnored,
         EditedClassWarning,
         LibraryMismatch,
@@ -58,10 +56,9 @@ if TYPE_CHECKING:
         replicated,
         upgrade,
     )
-    from concoord_ray.determinism import NondeterminismWarning
-    from concoord_ray.ensemble import (
+    from concoord_ray.api.determinism import NondeterminismWarning
+    from concoord_ray.api.ensemble import (
         Ensemble,
-        backup,
         delete,
         get,
         init,
@@ -70,18 +67,13 @@ if TYPE_CHECKING:
         lease,
         list_objects,
         ps,
-        recover,
         resume,
         shutdown,
         status,
     )
-    from concoord_ray.handle import Handle, Method
-    from concoord_ray.objects.history import Change
-    from concoord_ray.rsm.context import now, random
-    from concoord_ray.rsm.methods import blocking, gives_back, readonly, takes, when
-    from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable
-    from concoord_ray.rsm.timer import Timer, call_later
-    from concoord_ray.shipped import (
+    from concoord_ray.api.handle import Handle, Method
+    from concoord_ray.api.recovery import backup, recover
+    from concoord_ray.api.shipped import (
         AtomicLong,
         AtomicReference,
         Bank,
@@ -113,7 +105,14 @@ if TYPE_CHECKING:
         Set,
         Stack,
     )
-    from concoord_ray.typed import Typed, method
+    from concoord_ray.api.typed import Typed, method
+    from concoord_ray.client.watch import Watch
+    from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
+    from concoord_ray.objects.history import Change
+    from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable
+    from concoord_ray.runtime.context import now, random
+    from concoord_ray.runtime.methods import blocking, gives_back, readonly, takes, when
+    from concoord_ray.runtime.timer import Timer, call_later
 
 __all__ = [
     "ArgumentsIgnored",
@@ -217,7 +216,7 @@ _HOMES = {
     name: module
     for module, *names in (
         (
-            "decorator",
+            "api.decorator",
             "ArgumentsIgnored",
             "EditedClassWarning",
             "LibraryMismatch",
@@ -225,11 +224,10 @@ _HOMES = {
             "replicated",
             "upgrade",
         ),
-        ("determinism", "NondeterminismWarning"),
+        ("api.determinism", "NondeterminismWarning"),
         (
-            "ensemble",
+            "api.ensemble",
             "Ensemble",
-            "backup",
             "delete",
             "resume",
             "get",
@@ -239,19 +237,19 @@ _HOMES = {
             "lease",
             "list_objects",
             "ps",
-            "recover",
             "shutdown",
             "status",
         ),
-        ("handle", "Handle", "Method"),
+        ("api.recovery", "backup", "recover"),
+        ("api.handle", "Handle", "Method"),
         ("cluster.members", "EnsembleStatus", "MemberStatus"),
         ("client.watch", "Watch"),
         ("objects.history", "Change"),
-        ("typed", "Typed", "method"),
-        ("rsm.timer", "Timer", "call_later"),
-        ("rsm.context", "now", "random"),
-        ("rsm.methods", "blocking", "gives_back", "readonly", "takes", "when"),
-        ("rsm.snapshot", "SnapshotFailed", "SnapshotUnusable"),
+        ("api.typed", "Typed", "method"),
+        ("runtime.timer", "Timer", "call_later"),
+        ("runtime.context", "now", "random"),
+        ("runtime.methods", "blocking", "gives_back", "readonly", "takes", "when"),
+        ("protocol.snapshots", "SnapshotFailed", "SnapshotUnusable"),
     )
     for name in names
 }
@@ -262,7 +260,7 @@ if not TYPE_CHECKING:  # Type checkers would take every name for an existing one
     def __getattr__(name: str) -> Any:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        found = globals()[name] = getattr(import_module(f"{__name__}.{_HOMES.get(name, 'shipped')}"), name)
+        found = globals()[name] = getattr(import_module(f"{__name__}.{_HOMES.get(name, 'api.shipped')}"), name)
         return found
 
 
@@ -273,7 +271,7 @@ def __dir__() -> list[str]:
 # ConCoord's names of modules.
 
 
-class _Loader(Loader):
+class _AliasLoader(Loader):
     """Returns a module that is already imported."""
 
     def __init__(self, module: ModuleType) -> None:
@@ -289,7 +287,7 @@ class _Loader(Loader):
         module.__spec__ = self._spec
 
 
-class _Finder(MetaPathFinder):
+class _AliasFinder(MetaPathFinder):
     """Finds ``concoord`` and its modules."""
 
     def find_spec(
@@ -304,7 +302,9 @@ class _Finder(MetaPathFinder):
         if find_spec(real) is None:
             return None
         module = import_module(real)
-        return ModuleSpec(fullname, _Loader(module), origin=module.__file__, is_package=hasattr(module, "__path__"))
+        return ModuleSpec(
+            fullname, _AliasLoader(module), origin=module.__file__, is_package=hasattr(module, "__path__")
+        )
 
     def _is_taken(self) -> bool:
         """Return whether another module has the name. A directory without ``__init__.py`` does not count."""
@@ -323,4 +323,4 @@ def _name_modules_by_class(package: str) -> None:
         setattr(home, name.lower(), sys.modules.setdefault(f"{package}.{name.lower()}", module))
 
 
-sys.meta_path.insert(0, _Finder())
+sys.meta_path.insert(0, _AliasFinder())

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from concoord_ray.ensemble import Ensemble
+    from concoord_ray.api.ensemble import Ensemble
     from concoord_ray.testing import Faults, SharedEnsembles
 
 

@@ -3,7 +3,7 @@
 Each function is one capability. Its docstring ends with "Without it:" and says what is lost on a Ray that no longer has
 the name; the function then falls back to public names, or reports that it cannot do it. A test in ``tests/integration``
 removes all but the key-value store. Elsewhere ruff refuses Ray's private modules (``TID251``), and
-``tests/test_house.py`` refuses private attributes of Ray's public objects.
+``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
 """
@@ -411,12 +411,12 @@ def records() -> Records:
 # reports no task's end. So ``WorkerTasks`` looks at the stack of the main thread.
 
 
-class _Thread(threading.local):
+class _ThreadTask(threading.local):
     #: The Ray task that this thread works for: empty for none, None if not looked up yet.
     task: str | None = None
 
 
-_thread = _Thread()
+_thread = _ThreadTask()
 
 
 class _Attempt:

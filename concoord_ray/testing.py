@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray import ensemble
+from concoord_ray.api import ensemble
 from concoord_ray.cluster import actors, records, settings
 from concoord_ray.cluster.attachment import attachment_to, detach
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, NoSuchObject
 from concoord_ray.paxos.messages import Role
-from concoord_ray.rsm.command import Delete, ListObjects
+from concoord_ray.protocol.commands import Delete, ListObjects
 
 _DEFAULT = settings.variable_of("ensemble")
 _PATIENCE_S = 120.0

@@ -8,14 +8,14 @@ from mkdocs.structure.files import File, Files
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.rsm.methods import method_flags
+from concoord_ray.runtime.methods import method_flags
 
 ROOT = Path(__file__).parents[1]
 SHIPPED = {f"{cls.__module__}.{cls.__name__}": cls for cls in (getattr(objects, name) for name in objects.__all__)}
 #: What users meet without importing it from the top of the package.
 ALSO_PUBLIC = (
-    *("decorator.Options", "config.Config", "testing.Faults"),
-    *("rsm.inspection.Inspection", "rsm.inspection.Holder", "rsm.inspection.Waiting"),
+    *("api.decorator.Options", "config.Config", "testing.Faults"),
+    *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
 )
 
 

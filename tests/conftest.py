@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
+
+from tests.pickling.releases import Load, loader
 
 # An example's duration depends more on the machine's other work than on the code.
 settings.register_profile("untimed", deadline=None)
@@ -30,3 +33,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
     if hasattr(config, "workerinput"):  # One of several processes: short tests at the end let them finish together.
         items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+
+
+@pytest.fixture
+def load() -> Iterator[Load]:
+    """Return a function that loads a release of a user's module."""
+    with loader() as load:
+        yield load

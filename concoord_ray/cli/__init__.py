@@ -1,4 +1,4 @@
-"""Run the ``concoord`` command. Each module of this package adds its subcommands to the parser with ``add_parser``.
+"""Run the ``concoord`` command. Each module in ``SUBCOMMANDS`` adds its subcommands with ``add_parser``.
 
 Exit codes: 0 for success; 1 if the ensemble cannot do it (``status``: no leader, no majority, or diverged); 2 if the
 command is wrong, or what it names does not exist.
@@ -19,26 +19,26 @@ from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 
 #: The module of each subcommand. A command imports only its own: some work without Ray, which may not be installed.
 SUBCOMMANDS = {
-    "object": "object",
-    "bundle": "bundle",
-    "replica": "terminal",
-    "acceptor": "terminal",
-    "nameserver": "nameserver",
-    "logdaemon": "logdaemon",
-    "init": "operate",
-    "status": "operate",
-    "ls": "operate",
-    "ps": "operate",
-    "inspect": "operate",
-    "resume": "operate",
-    "resize": "operate",
-    "drain": "operate",
-    "backup": "operate",
-    "recover": "operate",
-    "kill-session": "operate",
-    "shutdown": "operate",
-    "upgrade": "upgrade",
-    "web": "web",
+    "object": "classic.proxy_writer",
+    "bundle": "classic.bundle",
+    "replica": "classic.terminal",
+    "acceptor": "classic.terminal",
+    "nameserver": "classic.nameserver",
+    "logdaemon": "classic.logdaemon",
+    "init": "cli.operate",
+    "status": "cli.operate",
+    "ls": "cli.operate",
+    "ps": "cli.operate",
+    "inspect": "cli.operate",
+    "resume": "cli.operate",
+    "resize": "cli.operate",
+    "drain": "cli.operate",
+    "backup": "cli.operate",
+    "recover": "cli.operate",
+    "kill-session": "cli.operate",
+    "shutdown": "cli.operate",
+    "upgrade": "cli.upgrade",
+    "web": "cli.web",
 }
 #: Modules that only some commands need: the name of the package, and what to install for it.
 _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
@@ -64,7 +64,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     modules = (SUBCOMMANDS[command],) if command in SUBCOMMANDS else dict.fromkeys(SUBCOMMANDS.values())
     for module in modules:
         try:
-            import_module(f"{__name__}.{module}").add_parser(subparsers, anywhere)
+            import_module(f"concoord_ray.{module}").add_parser(subparsers, anywhere)
         except ModuleNotFoundError as error:
             missing = (error.name or "").partition(".")[0]
             if missing not in _OPTIONAL:
@@ -91,7 +91,7 @@ def _hide_token(arguments: Sequence[str]) -> None:
     except argparse.ArgumentError:  # The command's own parser reports it.
         return
     if found.token:
-        from concoord_ray.client.ticket import TOKEN_VARIABLE  # noqa: PLC0415
+        from concoord_ray.classic.ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
         os.environ[TOKEN_VARIABLE] = found.token
         os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others])

@@ -11,8 +11,6 @@ import contextlib
 import dataclasses
 import json
 import logging
-import os
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,16 +18,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
-import ray
 from rich.cells import cell_len
 from rich.console import Console
 from rich.filesize import decimal
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray import ensemble, ray_private
+from concoord_ray.api import ensemble, recovery
 from concoord_ray.cluster import members, records
 from concoord_ray.cluster.actors import find_nodes
+from concoord_ray.cluster.connecting import connect
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import count_nodes
@@ -37,9 +35,9 @@ from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import printable
-from concoord_ray.rsm.command import MethodFlag
-from concoord_ray.rsm.context import IN_TASK
-from concoord_ray.rsm.inspection import MOST_BYTES, Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.protocol.reports import MOST_BYTES, Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
 
 _DEFAULTS = Config()
 _NODE_POLL_INTERVAL_S = 0.5
@@ -51,7 +49,6 @@ _NODE_CHARACTERS = 8
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
 _TASK_CHARACTERS = 16
 
-_CONNECT_TIMEOUT_S = 5.0
 #: How long ``init`` lets members catch up, before it warns of those that are missing.
 _SETTLING_S = 15.0
 
@@ -596,7 +593,7 @@ def _backup(options: argparse.Namespace) -> int:
     """Write the backup."""
     connect(options.address)
     existing_plan(options.name)
-    slot = ensemble.backup(options.path, options.name)
+    slot = recovery.backup(options.path, options.name)
     print(f"Ensemble {options.name!r} is in {options.path}, as it was at slot {slot}.")
     return 0
 
@@ -629,12 +626,12 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _recover(options: argparse.Namespace) -> int:
     """Recover the ensemble."""
     if options.source is not None:
-        ensemble.checked_source(options.source)
+        recovery.checked_source(options.source)
     connect(options.address)
     if options.source is not None and not options.force:
         _refuse_if_well(options.name)
     settings: dict[str, Any] = {} if options.storage is None else {"storage": options.storage}
-    recovered = ensemble.recover(options.name, source=options.source, **settings)
+    recovered = recovery.recover(options.name, source=options.source, **settings)
     print(f"Ensemble {options.name!r} runs again, as {recovered.id}.")
     return 0
 
@@ -840,40 +837,6 @@ def duration(seconds: float) -> str:
 # Connecting to Ray.
 
 
-def connect(address: str) -> None:
-    """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver.
-
-    Raises ConfigurationError if there is none, or if it refuses this process.
-    """
-    logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's advice is not about this command.
-    found = find_cluster(address)
-    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
-    try:
-        with _muted_stderr():  # Ray's C++ code reports there that its log is off.
-            ray.init(address=found, namespace=records.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
-    except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
-        more = ""
-        if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
-            more = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
-        if "ray start" in str(error):  # Ray has looked for a node on this machine.
-            more = f". To make this machine a node of it: ray start --address={found}"
-        reason = " ".join(str(error).split())
-        raise ConfigurationError(f"Cannot join the Ray cluster at {found}: {reason}{more}") from error
-
-
-@contextlib.contextmanager
-def _muted_stderr() -> Iterator[None]:
-    """Drop what this process, C++ code included, writes to stderr."""
-    kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 2)
-    try:
-        yield
-    finally:
-        os.dup2(kept, 2)
-        os.close(kept)
-        os.close(nowhere)
-
-
 def existing_plan(name: str) -> Plan:
     """Return the plan of the ensemble called ``name``. Raises ConfigurationError if there is none."""
     plan = records.find_plan(name)
@@ -883,36 +846,3 @@ def existing_plan(name: str) -> Plan:
             f"{', '.join(records.plan_names()) or 'none'}."
         )
     return plan
-
-
-def find_cluster(address: str) -> str:
-    """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
-
-    ``ray.init`` alone would try such an address for many minutes.
-    """
-    named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
-    if "://" in named:
-        raise ConfigurationError(
-            f"The address {named} is for Ray Client or for jobs, and does not reach ensembles. Run this on a node of "
-            f"the cluster, with --address host:port or without RAY_ADDRESS."
-        )
-    if address != "auto" and not address.rpartition(":")[2].isdigit():
-        raise ConfigurationError(f"--address {address}: give host:port, or auto.")
-    try:
-        found = ray_private.cluster_address(address)
-    except (ConnectionError, ValueError, OSError) as error:
-        raise ConfigurationError(
-            f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
-        ) from error
-    _check_that_somebody_listens(found)
-    return found
-
-
-def _check_that_somebody_listens(address: str) -> None:
-    host, _, port = address.rpartition(":")
-    if not host:
-        return  # ``ray.init`` itself finds the cluster.
-    try:
-        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
-    except OSError as error:
-        raise ConfigurationError(f"No Ray cluster answers at {address}: {error}.") from error

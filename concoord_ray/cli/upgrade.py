@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from concoord_ray import ensemble, objects, shipped
-from concoord_ray.cli.operate import connect
-from concoord_ray.cli.user_classes import load_class, load_function
-from concoord_ray.decorator import upgrade
+from concoord_ray import objects
+from concoord_ray.api import ensemble, shipped
+from concoord_ray.api.decorator import upgrade
+from concoord_ray.classic.user_classes import load_class, load_function
+from concoord_ray.cluster.connecting import connect
 from concoord_ray.errors import ConcoordError
-from concoord_ray.rsm.codec import said
+from concoord_ray.runtime.introspection import said
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:

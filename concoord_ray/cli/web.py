@@ -25,10 +25,11 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray import ensemble
-from concoord_ray.cli.operate import add_limit, connect, existing_plan, status_as_plain
+from concoord_ray.api import ensemble
+from concoord_ray.cli.operate import add_limit, existing_plan, status_as_plain
+from concoord_ray.cluster.connecting import connect
 from concoord_ray.cluster.members import EnsembleStatus
-from concoord_ray.cluster.records import Event, find_events
+from concoord_ray.cluster.records import LoggedEvent, find_events
 from concoord_ray.errors import ConfigurationError
 
 _PAGE = Path(__file__).with_name("web.html").read_text(encoding="utf-8")
@@ -125,7 +126,7 @@ class PageData:
         name: str,
         status: Callable[[], EnsembleStatus],
         uses: Callable[[], Any],
-        events: Callable[[], Sequence[Event]],
+        events: Callable[[], Sequence[LoggedEvent]],
     ) -> None:
         self._name = name
         self._status = Observer(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})

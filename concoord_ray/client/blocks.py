@@ -28,7 +28,7 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_ow
 from concoord_ray.client.client import Client
 from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import OutcomeUnknown, SessionExpired
-from concoord_ray.rsm.command import Call, Command
+from concoord_ray.protocol.commands import Call, Command
 
 logger = logging.getLogger(__name__)
 

@@ -53,9 +53,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import Boot, Directory, Discovery
-from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
-from concoord_ray.rsm.command import (
+from concoord_ray.protocol.commands import (
     OWN,
     PLAIN,
     REFUSED,
@@ -65,18 +63,17 @@ from concoord_ray.rsm.command import (
     Command,
     EndTask,
     Entry,
-    Hold,
+    HandleRef,
     Keep,
     Keeping,
-    Kept,
-    Read,
-    Reply,
-    Request,
     SetLease,
     decode_refusal,
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.messages import Kept, Read, Reply, Request
+from concoord_ray.roles.directory import Boot, Directory, Discovery
+from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +125,7 @@ class Caller(LeaderClient):
         #: Ray tasks that may hold something, and how many ticks in a row found them not running. Any thread adds.
         self.tasks: dict[str, int] = {}
         #: Unnamed objects whose last handle is gone, to be reported at the next tick.
-        self.unused: list[Hold] = []
+        self.unused: list[HandleRef] = []
         #: The leases that ``with concoord.lease(...)`` blocks ask for, in seconds. Any thread adds and removes.
         self.leases: list[float] = []
         #: Why the last request for a session failed, if it did.

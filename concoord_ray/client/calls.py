@@ -20,9 +20,9 @@ from concoord_ray import errors
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
-from concoord_ray.roles.wire import Result
-from concoord_ray.rsm.codec import decode, decode_exception, error_text, said
-from concoord_ray.rsm.command import (
+from concoord_ray.pickling.exceptions import decode_exception, error_text
+from concoord_ray.pickling.values import decode
+from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
     Call,
@@ -32,12 +32,14 @@ from concoord_ray.rsm.command import (
     ObjectInfo,
     Outcome,
     Refusal,
-    Reply,
     decode_plain,
     decode_refusal,
     encode_message,
 )
-from concoord_ray.rsm.context import IN_TASK
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.roles.wire import Result
+from concoord_ray.runtime.introspection import said
 
 #: Plain numbers, for the path of every call: the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
@@ -45,7 +47,7 @@ PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_L
 _POLL_S = 0.002
 
 
-class State(Enum):
+class CallState(Enum):
     """The state of a call. ARCHITECTURE.md draws the transitions, and ``caller.Caller`` makes them."""
 
     #: Only its caller has it.
@@ -62,8 +64,8 @@ class State(Enum):
     DONE = auto()
 
 
-#: For the path of every call, as ``rsm.command.PLAIN``.
-NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = State
+#: For the path of every call, as ``protocol.commands.PLAIN``.
+NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = CallState
 
 
 class PendingCall:
@@ -327,14 +329,14 @@ class Waker:
                 future.set_result(None)
 
 
-class _Thread(threading.local):
+class _ThreadOwner(threading.local):
     name = ""
     #: The last results of ``waker_of`` and ``_name_of``, which the next call most often asks for again.
     waker: Waker | None = None
     named_task: tuple[weakref.ref[asyncio.Task[object]], str] | None = None
 
 
-_thread = _Thread()
+_thread = _ThreadOwner()
 _wakers: WeakKeyDictionary[asyncio.AbstractEventLoop, Waker] = WeakKeyDictionary()
 
 

@@ -39,11 +39,11 @@ from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
-from concoord_ray.roles.directory import Boot, Directory, Discovery
-from concoord_ray.rsm.command import (
+from concoord_ray.protocol.commands import (
     Command,
     SetLease,
 )
+from concoord_ray.roles.directory import Boot, Directory, Discovery
 
 logger = logging.getLogger(__name__)
 

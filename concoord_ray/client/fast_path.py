@@ -28,17 +28,9 @@ from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, FrameParser, frame,
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.net.sockets import PEER_TIMEOUT_S, notice_death
 from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.commands import REFUSED, Entry
+from concoord_ray.protocol.messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.roles.wire import decode, encode
-from concoord_ray.rsm.command import (
-    REFUSED,
-    Burst,
-    Busy,
-    Entry,
-    NotLeader,
-    Read,
-    Reply,
-    Request,
-)
 
 logger = logging.getLogger(__name__)
 

@@ -28,16 +28,11 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
+from concoord_ray.protocol.messages import Request
 from concoord_ray.roles.directory import Boot, Discovery, HostInfo, gateway_index
-from concoord_ray.roles.node import Node, exit_broken
-from concoord_ray.roles.wire import Claim, Post, Result, Serving, ShuttingDown, Watch, WireMessage
-from concoord_ray.rsm.command import (
-    NO_SLOT_AFTER,
-    Entry,
-    ExpireSession,
-    Request,
-    encode_message,
-)
+from concoord_ray.roles.participant import Participant, exit_broken
+from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 logger = logging.getLogger(__name__)
 
@@ -154,13 +149,13 @@ class GatewayRole(LeaderClient):
                 mailbox = self._mailbox(message.key)
                 mailbox.client, mailbox.result = source, message.result
                 mailbox.is_ready.set()
-            elif type(message) is Claim:
+            elif type(message) is RefUpdate:
                 self._clients[source] = time.monotonic()
                 for key in message.pending:
                     self._mailbox(key).client = source
                 for key in message.resolved:
                     self._discard(key)
-            elif type(message) is Watch:
+            elif type(message) is WatchProcess:
                 self._watches.watch(message)
 
     def tick(self, now_s: float) -> None:
@@ -220,7 +215,7 @@ class GatewayRole(LeaderClient):
 class GatewayClient:
     """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
 
-    def __init__(self, node: Node, index: int | None) -> None:
+    def __init__(self, node: Participant, index: int | None) -> None:
         """``index`` is the gateway's; None for one found on this machine, if any."""
         self._node = node
         self._index = index
@@ -266,7 +261,7 @@ class GatewayClient:
         address = self._node.links.targets(Role.GATEWAY).get(self.member) if self.member and session else None
         started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
         if self.member is not None and started is not None:
-            self._node.send(self.member, Watch(session, os.getpid(), started))
+            self._node.send(self.member, WatchProcess(session, os.getpid(), started))
 
     def add(self, key: str, call: PendingCall) -> None:
         """Post the result of a call, when it has one, to the task with this key."""
@@ -293,7 +288,7 @@ class GatewayClient:
             self._claim_at_s = now_s + _CLAIM_INTERVAL_S
             step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
             for at in range(0, max(len(pending), len(resolved), 1), step):
-                self._node.send(self.member, Claim(pending[at : at + step], resolved[at : at + step]))
+                self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
 
     def _post(self, key: str) -> None:
         self._to_post.append(key)
@@ -325,7 +320,7 @@ def start_time(pid: int) -> int | None:
 
 class _Watched(NamedTuple):
     descriptor: int
-    watch: Watch
+    watch: WatchProcess
 
 
 class Watches:
@@ -347,7 +342,7 @@ class Watches:
     def __len__(self) -> int:
         return len(self._watched)
 
-    def watch(self, watch: Watch) -> None:
+    def watch(self, watch: WatchProcess) -> None:
         """Watch a process for its session, which replaces an earlier session of the same process."""
         known = self._watched.get(watch.pid)
         if known is not None and known.watch.started == watch.started:

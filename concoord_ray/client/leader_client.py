@@ -7,10 +7,10 @@ from collections import deque
 
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.messages import Busy, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.node import Node
+from concoord_ray.roles.participant import Participant
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
-from concoord_ray.rsm.command import Busy, Kept, Leading, NotLeader, Reply
 
 _TICK_INTERVAL_S = 0.1
 
@@ -19,7 +19,7 @@ class LeaderClient:
     """Connects to every replica in the directory, and sends requests to the leader."""
 
     def __init__(self, boot: Boot, place: HostInfo | None, discovery: Discovery) -> None:
-        self.node = Node(boot, place, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+        self.node = Participant(boot, place, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.

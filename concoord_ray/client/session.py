@@ -32,23 +32,19 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, FrameTooLarge, OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.rsm.command import (
-    Acknowledge,
+from concoord_ray.protocol.commands import Acknowledge, Command, Entry, OpenSession, encode_message
+from concoord_ray.protocol.intervals import Intervals
+from concoord_ray.protocol.messages import (
     Busy,
-    Command,
-    Entry,
     KeepAlive,
     Kept,
     Leading,
     NotLeader,
-    OpenSession,
     Read,
     Reply,
     Request,
     ServiceMessage,
-    encode_message,
 )
-from concoord_ray.rsm.sessions import Intervals
 
 #: Number of probes before a leader counts as silent.
 _ASKED_TIMES = 10

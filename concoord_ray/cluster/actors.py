@@ -39,7 +39,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
 from concoord_ray.ray_private import draining_nodes
 from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
-from concoord_ray.roles.node import exit_broken
+from concoord_ray.roles.participant import exit_broken
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
@@ -367,7 +367,7 @@ class RoleActor:
 
     async def retire_data(self) -> None:
         """Set aside this node's data of former members of this role, so that no restart finds them."""
-        from concoord_ray.storage.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
+        from concoord_ray.disk.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
 
         boot = self._boot
         run = await asyncio.to_thread(records.find_run, Plan.of(boot))
@@ -461,7 +461,7 @@ def find_actor(actor_name: str) -> Any:
         return None
 
 
-class _Group(NamedTuple):
+class _PlacementGroup(NamedTuple):
     """A placement group that should exist."""
 
     name: str
@@ -469,7 +469,7 @@ class _Group(NamedTuple):
     members: list[tuple[Role, int]]
 
 
-def _groups_of(plan: Plan, layout: Layout) -> dict[int, _Group]:
+def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
     """Return the groups of a layout by index. Clients need a registry, so one without a node joins other members."""
     groups = {}
     shelter = next(filter(None, layout.nodes.values()), "")
@@ -477,9 +477,9 @@ def _groups_of(plan: Plan, layout: Layout) -> dict[int, _Group]:
         members = [member for member in layout.members(plan.config) if member[1] == index]
         name = f"{plan.group_name}:members:{index}"
         if node_id:
-            groups[index] = _Group(f"{name}:{node_id}", node_id, members)
+            groups[index] = _PlacementGroup(f"{name}:{node_id}", node_id, members)
         elif shelter and (Role.REGISTRY, index) in members and index in layout.newest:
-            groups[index] = _Group(f"{name}:{shelter}:registry", shelter, [(Role.REGISTRY, index)])
+            groups[index] = _PlacementGroup(f"{name}:{shelter}:registry", shelter, [(Role.REGISTRY, index)])
     return groups
 
 

@@ -30,10 +30,10 @@ from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import Command
 from concoord_ray.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.ray_private import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
-from concoord_ray.rsm.command import Command
 
 #: Longest wait for a gateway to start, and the intervals of checks for it and of requests to Ray meanwhile.
 _GATEWAY_TIMEOUT_S = 60.0

@@ -30,7 +30,7 @@ from concoord_ray.cluster import actors
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.rsm.classes import goes_by_value
+from concoord_ray.pickling.versions import goes_by_value
 
 _PACKAGE = Path(__file__).parents[1]
 #: The fields of a ``runtime_env`` that install libraries.

@@ -18,8 +18,9 @@ from concoord_ray.client.calls import GIVES_BACK, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.cluster.attachment import Attachment, attachments
 from concoord_ray.errors import QuorumLost
+from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.ray_private import before_disconnect, counts_references, new_token
-from concoord_ray.rsm.command import OWN, Hold, Keep, Keeping, Reply
 
 logger = logging.getLogger(__name__)
 
@@ -29,14 +30,14 @@ _LOOK_AGAIN_S = 0.002
 
 _numbers = itertools.count(1)
 #: Objects whose tokens other processes may still have.
-_giving: set[Hold] = set()
+_giving: set[HandleRef] = set()
 
 
 class Lifeline:
     """Keeps an unnamed object alive. Shared by the object's handle, the handle's methods, and calls in flight.
 
     A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
-    (``rsm.sessions``). The creator keeps its object from the beginning, at no extra cost.
+    (``store.sessions``). The creator keeps its object from the beginning, at no extra cost.
 
     When Ray pickles a handle, a **token** goes with it: an ObjectRef owned by the sending process. The receiver holds
     the token until it keeps the object itself. Ray counts tokens, also in pending tasks and stored objects, and tells
@@ -50,7 +51,7 @@ class Lifeline:
     __slots__ = ("__weakref__", "_asked", "_given", "_hold", "_is_for_good", "_lock", "_pid", "_token", "_watch")
 
     def __init__(self, object_id: int, token: Any = None) -> None:
-        self._hold = Hold(object_id, 0 if token is None else next(_numbers))
+        self._hold = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that the handle came with, until this process keeps the object itself.
         self._token = token
         self._asked: PendingCall | None = None
@@ -123,7 +124,7 @@ class Lifeline:
         self._given, self._is_for_good, self._token = token, token is None, None
 
 
-def _keep(client: Client, what: Keeping, holds: tuple[Hold, ...]) -> PendingCall:
+def _keep(client: Client, what: Keeping, holds: tuple[HandleRef, ...]) -> PendingCall:
     """Tell the ensemble what this process does with objects that it holds. The call ends when that is confirmed."""
     call = PendingCall(Keep(OWN, what, holds), flags=GIVES_BACK)
     client.begin(call)
@@ -138,7 +139,7 @@ def _is_heard(call: PendingCall, timeout_s: float) -> bool:
 _lifelines: WeakSet[Lifeline] = WeakSet()
 
 
-def _has_given(client: Client, hold: Hold) -> None:
+def _has_given(client: Client, hold: HandleRef) -> None:
     """Let go of an object: no token or handle of it is left here, and every receiver keeps the object itself."""
     _keep(client, Keeping.LETS_GO, (hold,))
     _giving.discard(hold)

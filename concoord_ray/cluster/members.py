@@ -19,7 +19,7 @@ import ray
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, placement, records
 from concoord_ray.cluster.attachment import attachment_to
-from concoord_ray.cluster.placement import Layout, Observed, Request
+from concoord_ray.cluster.placement import Layout, Observed, PendingResize
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.config import MAX_MEMBERS, Config
@@ -28,9 +28,9 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.commands import Lookup, Quarantine
+from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.directory import MemberReport, gateway_index
-from concoord_ray.rsm.command import Lookup, Quarantine
-from concoord_ray.rsm.snapshot import header as snapshot_header
 
 logger = logging.getLogger(__name__)
 
@@ -288,8 +288,8 @@ def resize(
     is_recorded = False
     while not is_recorded:
         layout = _layout_to_resize(plan)
-        earlier = layout.request or Request()
-        request = Request(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
+        earlier = layout.request or PendingResize()
+        request = PendingResize(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
         is_recorded = records.change_layout(plan, layout, msgspec.structs.replace(layout, request=request))
     environment.reconciler_of(plan, until_s).wake.remote()
     while _layout_to_resize(plan).is_resizing or _has_former_members(plan):

@@ -15,7 +15,7 @@ from typing import Any
 from ray.util.metrics import Counter, Gauge, Histogram
 
 from concoord_ray.cluster import records
-from concoord_ray.cluster.records import Event, Plan
+from concoord_ray.cluster.records import LoggedEvent, Plan
 from concoord_ray.roles.metrics import Meter, Metric, event_logger
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class EventRecorder(logging.Handler):
     def __init__(self, plan: Plan) -> None:
         super().__init__()
         self._plan = plan
-        self._unsaved: deque[Event] = deque(maxlen=_MAX_UNSAVED_EVENTS)
+        self._unsaved: deque[LoggedEvent] = deque(maxlen=_MAX_UNSAVED_EVENTS)
         self._has_events = threading.Event()
 
     def start(self) -> None:
@@ -90,7 +90,7 @@ class EventRecorder(logging.Handler):
         """See ``logging.Handler``."""
         kind, text = vars(record)["event"]
         text = text[:_MAX_EVENT_CHARACTERS].encode(errors="backslashreplace").decode()
-        self._unsaved.append(Event(record.created, kind.value, text))
+        self._unsaved.append(LoggedEvent(record.created, kind.value, text))
         self._has_events.set()
 
     def _run(self) -> None:

@@ -63,7 +63,7 @@ def matches(value: str | None, term: str) -> bool:
     return (value in [each.strip() for each in listed.split(",")]) != term.startswith("!")
 
 
-class Request(msgspec.Struct, frozen=True):
+class PendingResize(msgspec.Struct, frozen=True):
     """A resize that the log does not have yet. None keeps a number."""
 
     acceptors: int | None = None
@@ -82,7 +82,7 @@ class Layout(msgspec.Struct, frozen=True):
     wanted: Size | None = None
     #: The slot in which the log got that size, until the size is reached.
     resized_slot: int | None = None
-    request: Request | None = None
+    request: PendingResize | None = None
 
     @classmethod
     def first(cls, config: Config) -> Layout:
@@ -212,7 +212,7 @@ class Observed:
         return _tolerance(members, self.view.quorum, self.config)
 
 
-class Change(NamedTuple):
+class NewLayout(NamedTuple):
     """A step: record this layout, and start and stop actors to match. ``text`` is the line for the log."""
 
     layout: Layout
@@ -226,8 +226,8 @@ class HandOver(NamedTuple):
     to: int
 
 
-#: A ``Request`` as a step is to be put into the log.
-Step = Change | HandOver | Request
+#: A ``PendingResize`` as a step is to be put into the log.
+Step = NewLayout | HandOver | PendingResize
 
 
 def next_step(seen: Observed) -> Step | None:
@@ -287,14 +287,14 @@ def stranded(seen: Observed) -> list[int]:
 # The steps.
 
 
-def _return_to_data(seen: Observed) -> Change | None:
+def _return_to_data(seen: Observed) -> NewLayout | None:
     if seen.leader is not None or not seen.homes:
         return None
     text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.homes.items())
-    return Change(seen.layout.at(seen.homes), f"restarting {text}: their data are there")
+    return NewLayout(seen.layout.at(seen.homes), f"restarting {text}: their data are there")
 
 
-def _restart_lost(seen: Observed) -> Change | None:
+def _restart_lost(seen: Observed) -> NewLayout | None:
     """Restart members that have no node. They keep their index, so they find their data if the new node has them."""
     old = seen.layout
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
@@ -309,16 +309,16 @@ def _restart_lost(seen: Observed) -> Change | None:
         for index, node in new.nodes.items()
         if node != old.nodes[index]
     ]
-    return Change(new, "; ".join(texts)) if texts else None
+    return NewLayout(new, "; ".join(texts)) if texts else None
 
 
-def _move(layout: Layout, index: int, to: Node, why: str) -> Change:
+def _move(layout: Layout, index: int, to: Node, why: str) -> NewLayout:
     successor = index + SUCCESSOR_STEP
     text = f"moving members {index} from node {layout.nodes[index]:.8} to node {to.id:.8}, as {successor}: {why}"
-    return Change(layout.at({successor: to.id}), text)
+    return NewLayout(layout.at({successor: to.id}), text)
 
 
-def _evacuate(seen: Observed) -> Change | None:
+def _evacuate(seen: Observed) -> NewLayout | None:
     """Begin a move that is forced. It waits for no other move, since a drain has a deadline."""
     layout = seen.layout
     for index in layout.newest:
@@ -339,7 +339,7 @@ def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
     return new.nodes >= old.nodes and new.domains >= old.domains
 
 
-def _retire(seen: Observed) -> Change | None:
+def _retire(seen: Observed) -> NewLayout | None:
     """End a move, once the replicas of the view need no earlier epoch, not even after a restart from their disks."""
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
@@ -350,25 +350,25 @@ def _retire(seen: Observed) -> Change | None:
         for index, node in seen.layout.nodes.items():
             if (old := seen.layout.predecessors(index)) and seen.all_serve(index):
                 text = f"members {index} serve on node {node:.8}; stopping members {', '.join(map(str, old))}"
-                return Change(seen.layout.without(old), text)
+                return NewLayout(seen.layout.without(old), text)
     return None
 
 
-def _resize(seen: Observed) -> Change | Request | None:
+def _resize(seen: Observed) -> NewLayout | PendingResize | None:
     """Start new members, then tell the log, then stop surplus members once the size is reached."""
     layout, config, view = seen.layout, seen.config, seen.view
-    request, wanted = layout.request or Request(), layout.wanted
+    request, wanted = layout.request or PendingResize(), layout.wanted
     both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
     if both != layout.size:
         grown = placed(layout.sized(both, config), seen.nodes, config, request.node)
-        return Change(grown, f"growing to acceptors {both.acceptors}, replicas {both.replicas}")
+        return NewLayout(grown, f"growing to acceptors {both.acceptors}, replicas {both.replicas}")
     if layout.request is not None or (wanted is None and (len(view.acceptors), len(view.replicas)) != layout.size):
         return request
     if wanted is not None and layout.resized_slot is not None:
         standings = [(each.view, each.durable_slot) for index, each in seen.replicas.items() if index in view.replicas]
         if is_reached(wanted, layout.resized_slot, standings, config):
             done = replace(layout.sized(wanted, config), resized_slot=None)
-            return Change(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
+            return NewLayout(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
     return None
 
 
@@ -380,7 +380,7 @@ def _hand_over(seen: Observed, leader: int) -> HandOver | None:
     return HandOver(leader, max(staying, key=lambda index: seen.replicas[index].applied_slot))
 
 
-def _spread(seen: Observed) -> Change | None:
+def _spread(seen: Observed) -> NewLayout | None:
     layout = seen.layout
     is_quiet = not layout.is_resizing and len(layout.nodes) == len(layout.newest)
     if is_quiet and all(map(seen.all_serve, layout.nodes)) and (move := _best_move(seen, layout)):

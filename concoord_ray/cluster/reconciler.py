@@ -26,15 +26,15 @@ import ray
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, placement, records
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
-from concoord_ray.cluster.placement import Change, HandOver, Layout, Observed, Request, Step
+from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.restart import find_homes
 from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, EventKind, Meter, log_event
-from concoord_ray.rsm.command import Resize
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +127,7 @@ class Reconciler:
         self._exporter.export(_measure(seen))
         if (step := placement.next_step(seen)) is not None:
             self._take(step, layout)
-        if isinstance(step, Change):
+        if isinstance(step, NewLayout):
             return
         self._request_nodes(seen)
         if len(seen.reports) < len(layout.members(plan.config)) and time.monotonic() > self._realized_at_s + _REVIVE_S:
@@ -161,7 +161,7 @@ class Reconciler:
 
     def _take(self, step: Step, layout: Layout) -> None:
         plan = self._plan
-        if isinstance(step, Change):
+        if isinstance(step, NewLayout):
             if records.change_layout(plan, layout, step.layout):
                 log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
@@ -174,7 +174,7 @@ class Reconciler:
         self._busy_until_s = time.monotonic() + _BUSY_FOR_S
         self.woken.set()
 
-    def _log_size(self, request: Request, layout: Layout) -> None:
+    def _log_size(self, request: PendingResize, layout: Layout) -> None:
         boot = self._plan.boot(Role.CLIENT, 0)
         client = Client(boot, actors.RayDiscovery(boot), "the reconciler", lambda: True)
         client.start()

@@ -123,7 +123,7 @@ class Phase(str, enum.Enum):
     ENDING = "ending"
 
 
-class Event(msgspec.Struct, frozen=True, order=True):
+class LoggedEvent(msgspec.Struct, frozen=True, order=True):
     """An event that a member has logged. ``time_s`` is the wall time on that member's node."""
 
     time_s: float
@@ -142,7 +142,7 @@ class Run(msgspec.Struct, frozen=True):
     #: begins has no state before that, so only the process that has the state may decide it.
     view: View | None = None
     #: The latest events, newest first.
-    events: tuple[Event, ...] = ()
+    events: tuple[LoggedEvent, ...] = ()
 
 
 class NameRecord(NamedTuple):
@@ -327,11 +327,11 @@ def set_job_default(job_id: str, name: str) -> None:
     records().put(f"default:{job_id}", name.encode(), overwrite=True)
 
 
-def add_events(plan: Plan, events: list[Event]) -> None:
+def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
     """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
 
     def added(run: Run) -> Run:
-        kept: list[Event] = []
+        kept: list[LoggedEvent] = []
         for event in sorted({*events, *run.events}, reverse=True):
             if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
                 kept.append(event)
@@ -340,7 +340,7 @@ def add_events(plan: Plan, events: list[Event]) -> None:
     _update(plan, added)
 
 
-def find_events(name: str) -> tuple[Event, ...]:
+def find_events(name: str) -> tuple[LoggedEvent, ...]:
     """Return the latest events of the run that holds a name, newest first."""
     run = find_holder(name).run
     return () if run is None else run.events

@@ -19,9 +19,11 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, EncodedError, PendingCa
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.pickling.exceptions import encode_exception
+from concoord_ray.pickling.values import encode
+from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag, Outcome
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.ray_private import OwnRefs, is_worker, on_end
-from concoord_ray.rsm.codec import encode, encode_exception
-from concoord_ray.rsm.command import PLAIN, Call, MethodFlag, Outcome, Reply
 
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
 _TAKES = int(MethodFlag.TAKES)

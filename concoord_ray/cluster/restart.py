@@ -47,12 +47,8 @@ from concoord_ray.cluster.actors import alive_nodes, can_hold_members
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
-from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Member, Role, View, position_of
-from concoord_ray.roles.directory import MemberReport
-from concoord_ray.storage.durable import Manifest, Votes, read_votes
-from concoord_ray.storage.files import (
+from concoord_ray.disk.durable import Manifest, Votes, read_votes
+from concoord_ray.disk.files import (
     HAS_BEGUN,
     directory_of,
     is_locked,
@@ -63,6 +59,10 @@ from concoord_ray.storage.files import (
     slot_of,
     verify_snapshot,
 )
+from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Member, Role, View, position_of
+from concoord_ray.roles.directory import MemberReport
 
 logger = logging.getLogger(__name__)
 

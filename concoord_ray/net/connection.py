@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 from concoord_ray.config import LARGEST_FRAME_BYTES
 from concoord_ray.errors import ConcoordError, ConfigurationError, FrameTooLarge, ProtocolViolation
-from concoord_ray.net.handshake import Handshake, PeerIdentity, Refusal, channel_binding
+from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason, channel_binding
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
 
 #: Size of the length in front of every payload or piece.
@@ -588,7 +588,7 @@ class HandshakeOutcome(NamedTuple):
 
     connection: Connection | None
     error: Exception | None = None
-    refusal: Refusal | None = None
+    refusal: RefusalReason | None = None
 
 
 class HandshakeTransport(asyncio.Protocol):
@@ -621,7 +621,7 @@ class HandshakeTransport(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._expire)
 
-    def abandon(self, refusal: Refusal, error: Exception) -> None:
+    def abandon(self, refusal: RefusalReason, error: Exception) -> None:
         """End the handshake with this error, unless it has ended already."""
         if not self._over:
             self._fail(refusal, error)
@@ -646,7 +646,7 @@ class HandshakeTransport(asyncio.Protocol):
         while len(data) >= HEADER_BYTES and not self._over:
             length = int.from_bytes(data[:HEADER_BYTES], "big")
             if not 0 < length <= _MAX_HANDSHAKE_FRAME_BYTES:
-                self._fail(Refusal.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES))
+                self._fail(RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES))
                 return
             stop = HEADER_BYTES + length
             if len(data) < stop:
@@ -663,12 +663,12 @@ class HandshakeTransport(asyncio.Protocol):
             return
         if isinstance(exc, ssl.SSLError):
             hint = "use certificates of one CA, valid today, in every process."
-            self._fail(Refusal.TLS, ConfigurationError(f"TLS failed: {exc}; {hint}"))
+            self._fail(RefusalReason.TLS, ConfigurationError(f"TLS failed: {exc}; {hint}"))
         else:
             reason = f" ({exc})" if exc else ""
             error = HandshakeFailed(f"the peer closed during the handshake{reason}.")
             error.__cause__ = exc
-            self._fail(Refusal.LEFT, error)
+            self._fail(RefusalReason.LEFT, error)
 
     # Internal.
 
@@ -678,7 +678,7 @@ class HandshakeTransport(asyncio.Protocol):
         if step.reply is not None:
             self._transport.write(frame(step.reply))
         if step.error is not None:
-            self._fail(step.refusal or Refusal.MALFORMED, step.error, told=step.reply is not None)
+            self._fail(step.refusal or RefusalReason.MALFORMED, step.error, told=step.reply is not None)
         elif step.peer is not None:
             self._end()
             connection = Connection(
@@ -690,9 +690,9 @@ class HandshakeTransport(asyncio.Protocol):
 
     def _expire(self) -> None:
         error = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
-        self._fail(Refusal.TIMEOUT, error)
+        self._fail(RefusalReason.TIMEOUT, error)
 
-    def _fail(self, refusal: Refusal, error: Exception, *, told: bool = False) -> None:
+    def _fail(self, refusal: RefusalReason, error: Exception, *, told: bool = False) -> None:
         """End without a connection. ``told``: a refusal is being sent to the peer, so close only after that."""
         self._end()
         if self._transport is not None:

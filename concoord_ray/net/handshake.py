@@ -177,7 +177,7 @@ Nonce = Annotated[bytes, msgspec.Meta(min_length=_NONCE_BYTES, max_length=_NONCE
 Digest = Annotated[bytes, msgspec.Meta(min_length=_PROOF_BYTES, max_length=_PROOF_BYTES)]
 
 
-class Refusal(str, Enum):
+class RefusalReason(str, Enum):
     """The reason why a handshake failed. Only the first four are ever sent to the peer."""
 
     PROTOCOL = "protocol version"
@@ -195,7 +195,9 @@ class Refusal(str, Enum):
         return self.value
 
 
-_SENT_REFUSALS = frozenset({Refusal.PROTOCOL, Refusal.PYTHON, Refusal.ENSEMBLE, Refusal.UNAUTHORIZED})
+_SENT_REFUSALS = frozenset(
+    {RefusalReason.PROTOCOL, RefusalReason.PYTHON, RefusalReason.ENSEMBLE, RefusalReason.UNAUTHORIZED}
+)
 
 
 class WrongMember(ConcoordError):
@@ -207,18 +209,18 @@ class WrongMember(ConcoordError):
         self.got = got
 
 
-class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="type"):
+class _HandshakeMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type"):
     """Base of the handshake's messages."""
 
 
-class Hello(_Message, frozen=True, tag="concoord.hello"):
+class Hello(_HandshakeMessage, frozen=True, tag="concoord.hello"):
     """Connector to listener: the connector's identity and nonce."""
 
     identity: PeerIdentity
     nonce: Nonce
 
 
-class Challenge(_Message, frozen=True, tag="concoord.challenge"):
+class Challenge(_HandshakeMessage, frozen=True, tag="concoord.challenge"):
     """Listener to connector: the listener's identity and proof, and its nonce."""
 
     identity: PeerIdentity
@@ -226,20 +228,20 @@ class Challenge(_Message, frozen=True, tag="concoord.challenge"):
     proof: Digest
 
 
-class Proof(_Message, frozen=True, tag="concoord.proof"):
+class Proof(_HandshakeMessage, frozen=True, tag="concoord.proof"):
     """Connector to listener: the connector's proof."""
 
     proof: Digest
 
 
-class Welcome(_Message, frozen=True, tag="concoord.welcome"):
+class Welcome(_HandshakeMessage, frozen=True, tag="concoord.welcome"):
     """Listener to connector: the connection is open."""
 
 
-class Refused(_Message, frozen=True, tag="concoord.refused"):
+class Refused(_HandshakeMessage, frozen=True, tag="concoord.refused"):
     """Either way: the handshake is refused and the connection closed. The versions are the sender's own."""
 
-    reason: Refusal
+    reason: RefusalReason
     protocol: int = PROTOCOL_VERSION
     python: str = PYTHON_MINOR
 
@@ -251,7 +253,7 @@ class Step:
     reply: bytes | None = None  # payload to send, also before closing on an error
     peer: PeerIdentity | None = None  # the other side, authenticated
     error: ConcoordError | None = None  # close the connection
-    refusal: Refusal | None = None  # the kind of the error, for counting
+    refusal: RefusalReason | None = None  # the kind of the error, for counting
 
 
 class Handshake(Protocol):
@@ -323,9 +325,9 @@ class ConnectorHandshake:
         transcript = _Transcript(self._identity, listener, self._nonce, challenge.nonce, self._binding)
         expected_proof = _proof(self._secret, _LISTENER_LABEL, transcript)
         if not hmac.compare_digest(expected_proof, challenge.proof):
-            return _refuse(Refusal.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
+            return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         if self._expected is not None and listener.member != self._expected:
-            return Step(error=WrongMember(self._expected, listener.member), refusal=Refusal.OTHER_MEMBER)
+            return Step(error=WrongMember(self._expected, listener.member), refusal=RefusalReason.OTHER_MEMBER)
         self._peer = listener
         return Step(reply=_encode(Proof(_proof(self._secret, _CONNECTOR_LABEL, transcript))))
 
@@ -376,7 +378,7 @@ class ListenerHandshake:
         connector = transcript.connector
         expected_proof = _proof(self._secret, _CONNECTOR_LABEL, transcript)
         if not hmac.compare_digest(expected_proof, proof.proof):
-            return _refuse(Refusal.UNAUTHORIZED, self._identity, connector.protocol, connector.python)
+            return _refuse(RefusalReason.UNAUTHORIZED, self._identity, connector.protocol, connector.python)
         return Step(reply=_encode(Welcome()), peer=connector)
 
 
@@ -392,14 +394,14 @@ def _proof(secret: bytes, label: str, transcript: _Transcript) -> bytes:
     return hmac.digest(secret, _encode((label, PROTOCOL_VERSION, transcript)), "sha256")
 
 
-def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> Refusal | None:
+def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
     """Return why two peers cannot work together, authenticated or not; None if they can."""
     if peer.protocol != own.protocol:
-        return Refusal.PROTOCOL
+        return RefusalReason.PROTOCOL
     if peer.python != own.python:
-        return Refusal.PYTHON
+        return RefusalReason.PYTHON
     if peer.ensemble != own.ensemble:
-        return Refusal.ENSEMBLE
+        return RefusalReason.ENSEMBLE
     return None
 
 
@@ -422,28 +424,28 @@ def _read(
 
 
 def _malformed(what: str) -> Step:
-    return Step(error=ProtocolViolation(f"handshake: the peer sent {what}."), refusal=Refusal.MALFORMED)
+    return Step(error=ProtocolViolation(f"handshake: the peer sent {what}."), refusal=RefusalReason.MALFORMED)
 
 
-def _refuse(reason: Refusal, own: PeerIdentity, protocol: int, python: str) -> Step:
+def _refuse(reason: RefusalReason, own: PeerIdentity, protocol: int, python: str) -> Step:
     """End the handshake and tell the peer why."""
     refused = _encode(Refused(reason, own.protocol, own.python))
     return Step(reply=refused, error=_refusal_error(reason, protocol, python), refusal=reason)
 
 
-def _refusal_error(reason: Refusal, protocol: int, python: str) -> ConcoordError:
+def _refusal_error(reason: RefusalReason, protocol: int, python: str) -> ConcoordError:
     """Return the error for ``reason``, the same on both sides; ``protocol`` and ``python`` are the peer's."""
-    if reason is Refusal.PROTOCOL:
+    if reason is RefusalReason.PROTOCOL:
         return ConfigurationError(
             f"the peer speaks protocol version {protocol}, this process {PROTOCOL_VERSION}: "
             "install the same version of concoord_ray everywhere."
         )
-    if reason is Refusal.PYTHON:
+    if reason is RefusalReason.PYTHON:
         return ConfigurationError(
             f"the peer runs Python {python[:16]!r}, this process {PYTHON_MINOR}: "
             "run the same minor version of Python in every process of the ensemble."
         )
-    if reason is Refusal.ENSEMBLE:
+    if reason is RefusalReason.ENSEMBLE:
         return ConfigurationError(
             "the peer belongs to another ensemble: the address is out of date or was given for another name."
         )

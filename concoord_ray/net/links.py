@@ -40,7 +40,7 @@ from concoord_ray.net.handshake import (
     Handshake,
     ListenerHandshake,
     PeerIdentity,
-    Refusal,
+    RefusalReason,
     WrongMember,
     checked_port,
     checked_secret,
@@ -217,7 +217,7 @@ class Dialer:
                 await connecting  # cancelling it now would close the transport
             return outcome
         except asyncio.CancelledError:
-            stranger.abandon(Refusal.LEFT, HandshakeFailed("the dialer was closed or retargeted."))
+            stranger.abandon(RefusalReason.LEFT, HandshakeFailed("the dialer was closed or retargeted."))
             raise
         finally:
             connecting.cancel()
@@ -232,14 +232,14 @@ class Dialer:
                 server_hostname="" if self._tls is not None else None,
             )  # fmt: skip
         except ssl.SSLCertVerificationError as error:
-            stranger.abandon(Refusal.TLS, ConfigurationError(
+            stranger.abandon(RefusalReason.TLS, ConfigurationError(
                 f"the certificate of {address} is not signed by the CA in RAY_TLS_CA_CERT ({error}): "
                 "use certificates of one CA in every process."
             ))  # fmt: skip
         except OSError as error:
-            stranger.abandon(Refusal.TLS if isinstance(error, ssl.SSLError) else Refusal.LEFT, error)
+            stranger.abandon(RefusalReason.TLS if isinstance(error, ssl.SSLError) else RefusalReason.LEFT, error)
         except ValueError as error:
-            stranger.abandon(Refusal.LEFT, ConfigurationError(f"{address} is not an address: {error}."))
+            stranger.abandon(RefusalReason.LEFT, ConfigurationError(f"{address} is not an address: {error}."))
 
     def _delay_s(self, address: Address, outcome: HandshakeOutcome, backoff: Backoff) -> float:
         """Report a failed attempt and return the delay before the next one."""
@@ -478,7 +478,7 @@ class ListenerStats(msgspec.Struct, frozen=True):
 
     accepted: int  # handshakes that succeeded
     refused: int  # handshakes that failed
-    refused_by_reason: dict[Refusal, int]
+    refused_by_reason: dict[RefusalReason, int]
     open: int  # connections now
     unauthenticated: int  # handshakes in flight now
 
@@ -515,7 +515,7 @@ class Listener:
         self._connecting: set[asyncio.Task[None]] = set()
         self._connections: set[Connection] = set()
         self._accepted = 0
-        self._refused: Counter[Refusal] = Counter()
+        self._refused: Counter[RefusalReason] = Counter()
         self._log = _RefusalLog()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -570,7 +570,7 @@ class Listener:
             self._socket.close()
             self._socket = None
         for stranger in list(self._strangers):
-            stranger.abandon(Refusal.LEFT, ConcoordError("the listener closed."))
+            stranger.abandon(RefusalReason.LEFT, ConcoordError("the listener closed."))
         for task in self._connecting:
             task.cancel()
         for connection in list(self._connections):
@@ -603,7 +603,7 @@ class Listener:
                 return
             if not self._has_room():
                 accepted.close()
-                self._count(Refusal.CROWDED, None, ConcoordError("too many handshakes in flight."))
+                self._count(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
             else:
                 self._admit(accepted)
 
@@ -614,7 +614,7 @@ class Listener:
         first, since_s = next(iter(self._strangers.items()))
         if asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
             return False
-        first.abandon(Refusal.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
+        first.abandon(RefusalReason.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
         return True
 
     def _admit(self, accepted: socket.socket) -> None:
@@ -626,7 +626,7 @@ class Listener:
                 self._accepted += 1
                 self._connections.add(outcome.connection)
             else:
-                self._count(outcome.refusal or Refusal.LEFT, name, outcome.error)
+                self._count(outcome.refusal or RefusalReason.LEFT, name, outcome.error)
             self._note_idle()
 
         stranger = HandshakeTransport(self._handshake, self._max_frame_bytes, self._handler, settled, self._gone)
@@ -653,7 +653,7 @@ class Listener:
             )
         except OSError as error:  # ssl.SSLError is one, as are timeouts and resets
             accepted.close()
-            stranger.abandon(Refusal.TLS, TLSFailed(f"TLS: {error}"))
+            stranger.abandon(RefusalReason.TLS, TLSFailed(f"TLS: {error}"))
 
     def _handshake(self, binding: bytes) -> Handshake:
         return ListenerHandshake(self._identity, self._secret, binding)
@@ -666,7 +666,7 @@ class Listener:
         if not self._connections and not self._strangers:
             self._idle.set()
 
-    def _count(self, reason: Refusal, stranger: Address | None, error: Exception | None) -> None:
+    def _count(self, reason: RefusalReason, stranger: Address | None, error: Exception | None) -> None:
         self._refused[reason] += 1
         self._log.note(reason, stranger, error)
 
@@ -675,11 +675,11 @@ class _RefusalLog:
     """Logs the first refusal at once, those of the next second in one line."""
 
     def __init__(self) -> None:
-        self._pending: Counter[Refusal] = Counter()
+        self._pending: Counter[RefusalReason] = Counter()
         self._latest: tuple[Address | None, Exception | None] = (None, None)
         self._timer: asyncio.TimerHandle | None = None
 
-    def note(self, reason: Refusal, stranger: Address | None, error: Exception | None) -> None:
+    def note(self, reason: RefusalReason, stranger: Address | None, error: Exception | None) -> None:
         """Count one refusal."""
         self._pending[reason] += 1
         self._latest = (stranger, error)
@@ -703,7 +703,7 @@ class _RefusalLog:
     def _write(self) -> None:
         counts = ", ".join(f"{count} x {reason}" for reason, count in self._pending.items())
         # Health checks and impatient clients close by themselves: no reason for a warning.
-        level = logging.INFO if set(self._pending) == {Refusal.LEFT} else logging.WARNING
+        level = logging.INFO if set(self._pending) == {RefusalReason.LEFT} else logging.WARNING
         logger.log(level, "refused %s; the latest from %s: %s", counts, *self._latest)
         self._pending.clear()
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from concoord_ray.errors import HistoryLost
-from concoord_ray.rsm.context import current
-from concoord_ray.rsm.methods import OnlyByHandle, blocking, in_caller
-from concoord_ray.rsm.wait_queue import Primitive, Waiter, WaitQueue
-from concoord_ray.threadingobject.arguments import wait_timeout_s, whole_number
+from concoord_ray.objects.arguments import wait_timeout_s, whole_number
+from concoord_ray.runtime.context import Primitive, Waiter, current
+from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
+from concoord_ray.runtime.waiting import WaitQueue
 
 if TYPE_CHECKING:
     from concoord_ray.client.watch import Watch

@@ -7,6 +7,6 @@ from concoord_ray import objects
 
 for _name in objects.__all__:
     _base = getattr(objects, _name)
-    _members: dict[str, object] = {"__module__": "concoord_ray.shipped", "__doc__": _base.__doc__}
+    _members: dict[str, object] = {"__module__": "concoord_ray.api.shipped", "__doc__": _base.__doc__}
     _members["__class_getitem__"] = classmethod(lambda cls, _: cls)  # ``Map[str, int]`` is only for type checkers.
     globals()[_name] = type(_name, (_base,), _members)

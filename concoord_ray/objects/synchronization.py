@@ -12,10 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
-from concoord_ray.rsm.context import current
-from concoord_ray.rsm.inspection import Holder, Inspection, Waiting
-from concoord_ray.rsm.methods import Block, OnlyByHandle, awaits_loss, blocking, gives_back, in_caller, readonly, takes
-from concoord_ray.threadingobject.locks import (
+from concoord_ray.objects.locks import (
     DBarrier,
     DCondition,
     DCountDownLatch,
@@ -26,9 +23,21 @@ from concoord_ray.threadingobject.locks import (
     DRWLock,
     Mode,
 )
-from concoord_ray.threadingobject.queues import DLifoQueue, DPriorityQueue, DQueue
-from concoord_ray.threadingobject.rate_limiter import DRateLimiter
-from concoord_ray.threadingobject.semaphores import DBoundedSemaphore, DSemaphore
+from concoord_ray.objects.queues import DLifoQueue, DPriorityQueue, DQueue
+from concoord_ray.objects.rate_limiter import DRateLimiter
+from concoord_ray.objects.semaphores import DBoundedSemaphore, DSemaphore
+from concoord_ray.protocol.reports import Holder, Inspection, Waiting
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.methods import (
+    Block,
+    OnlyByHandle,
+    awaits_loss,
+    blocking,
+    gives_back,
+    in_caller,
+    readonly,
+    takes,
+)
 
 T = TypeVar("T")
 

@@ -15,12 +15,13 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
 
+from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.history import Watchable
-from concoord_ray.rsm.context import Scope, current, now
-from concoord_ray.rsm.methods import blocking, readonly
-from concoord_ray.rsm.timer import LONGEST_DELAY_S, Timer, call_later
-from concoord_ray.threadingobject.arguments import whole_number
-from concoord_ray.threadingobject.locks import DEvent
+from concoord_ray.objects.locks import DEvent
+from concoord_ray.protocol.owners import Scope
+from concoord_ray.runtime.context import current, now
+from concoord_ray.runtime.methods import blocking, readonly
+from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -786,7 +787,7 @@ class Pinger:
         return self._presence.wait(timeout=timeout)
 
 
-class _Group(_Presence):
+class _MeshGroup(_Presence):
     """One group of a ``MeshMembership``."""
 
     def __init__(self, minsize: int) -> None:
@@ -815,7 +816,7 @@ class MeshMembership:
     """
 
     def __init__(self) -> None:
-        self._groups: dict[Hashable, _Group] = {}
+        self._groups: dict[Hashable, _MeshGroup] = {}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {len(self._groups)} groups>"
@@ -826,7 +827,7 @@ class MeshMembership:
     def add_group(self, gname: Hashable, minsize: int) -> None:
         """Create a group, unless it exists. ``minsize`` is only information for readers: nothing depends on it."""
         if gname not in self._groups:
-            self._groups[gname] = _Group(minsize)
+            self._groups[gname] = _MeshGroup(minsize)
 
     def remove_group(self, gname: Hashable) -> None:
         """Remove a group, and wake the calls that wait for a change of it."""

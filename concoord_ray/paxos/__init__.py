@@ -1,7 +1,7 @@
 """Consensus: Multi-Paxos with separate acceptors (*Paxos Made Moderately Complex*, van Renesse and Altinbuken, 2015).
 
 Everything here is pure: a role feeds in messages and the time, then persists and sends what ``Outputs`` asks for. Other
-docstrings cite the rules below by number ("Rule P4"). The rules of the replicated state machine are in ``rsm``.
+docstrings cite the rules below by number ("Rule P4"). The rules of the replicated state machine are in ``protocol``.
 
 Consensus:
 

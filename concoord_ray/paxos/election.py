@@ -145,7 +145,7 @@ class _Probe(NamedTuple):
     next_slot: int
 
 
-class Election:
+class LeaderElection:
     """Tracks the leader, and makes this replica a candidate. The owner sends what is needed for it."""
 
     def __init__(self, me: Member, config: Config, *, rng: random.Random, now_s: float) -> None:

@@ -60,7 +60,7 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     return not config.storage or saved >= min(COPIES, size.replicas)
 
 
-class Membership:
+class ViewPlanner:
     """The living acceptors, as far as one replica knows, and the view that it would propose as the leader."""
 
     def __init__(self, index: int, config: Config) -> None:

@@ -4,7 +4,7 @@ Message names follow *Paxos Made Moderately Complex* (p1a, p1b, p2a, p2b, decisi
 reordered and late: each must be safe to receive any number of times, at any time. Every message carries its epoch. The
 ensemble and incarnation of the sender are not in it, since its connection has proved them (``net.handshake``).
 
-The ``value`` of a slot is an encoded ``rsm.command.Batch`` or a stop-sign (``stop_sign``). It stays bytes on its
+The ``value`` of a slot is an encoded ``protocol.commands.Batch`` or a stop-sign (``stop_sign``). It stays bytes on its
 way from the leader to the executor.
 """
 

@@ -19,10 +19,10 @@ from operator import countOf
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
-from concoord_ray.paxos.election import Election, QuorumCheck, Standing
+from concoord_ray.paxos.election import LeaderElection, QuorumCheck, Standing
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import Learner, LogRepair, Truncation
-from concoord_ray.paxos.membership import Membership
+from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
     BOTTOM,
     Ballot,
@@ -168,14 +168,14 @@ class Replica:
         self.leader = self._leader_of(view)
         #: The acceptors that answer pings soonest; a slow disk may still be slow to accept.
         self._read_thrift = Thrift(view.acceptors)
-        self.election = Election(me, config, rng=rng, now_s=now_s)
+        self.election = LeaderElection(me, config, rng=rng, now_s=now_s)
         self.election.schedule_candidacy(now_s, len(view.replicas), behind=-1)
         #: The last ping round that a majority answered with this leadership's ballot.
         self.confirmed_nonce = -1
         self.majority_heard_at_s = now_s
         self.truncation = Truncation(me.index, config)
         self._acceptors = frozenset(view.acceptors)
-        self.membership = Membership(me.index, config)
+        self.membership = ViewPlanner(me.index, config)
         #: Ensemble time for heartbeats, set by the owner.
         self.time_ns = 0
         #: The other replicas in the directory.

@@ -18,15 +18,15 @@ from queue import Empty, SimpleQueue
 
 import msgspec
 
+from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
+from concoord_ray.disk.files import open_furthest
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
-from concoord_ray.roles.node import Node, PeerSender, begin_again_if_free
+from concoord_ray.roles.participant import Participant, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
-from concoord_ray.storage.durable import DurableStorage, Manifest, Stored, set_aside
-from concoord_ray.storage.files import open_furthest
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class AcceptorRole:
         #: Whether a restart would find the ensemble by these data. With storage, nothing is answered before that.
         self._has_manifest = self._durable is None or self._durable.has_manifest
         incarnation = None if self._durable is None else self._durable.incarnation
-        self.node = Node(boot, place, discovery, self, incarnation=incarnation)
+        self.node = Participant(boot, place, discovery, self, incarnation=incarnation)
         self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.node.me, page_bytes=boot.config.catch_up_page_bytes)

@@ -19,10 +19,10 @@ from typing import Protocol
 import msgspec
 
 from concoord_ray.config import Config
+from concoord_ray.disk.files import directory_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
-from concoord_ray.rsm.command import Quarantine
-from concoord_ray.storage.files import directory_of
+from concoord_ray.protocol.commands import Quarantine
 
 
 class Boot(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Boot(msgspec.Struct, frozen=True):
     generation: int = 0
     #: The id of the ensemble's run, from one start to its end; see ``cluster.records``.
     run_id: str = ""
-    #: See ``storage.durable.Manifest``.
+    #: See ``disk.durable.Manifest``.
     replaced: tuple[str, ...] = ()
 
     def __repr__(self) -> str:

@@ -12,23 +12,22 @@ import msgspec
 
 from concoord_ray.paxos.messages import Member, View, position_of
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles import metrics
-from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.metrics import EventKind, Meter, log_event
-from concoord_ray.rsm.calls import Applied, Expiry
-from concoord_ray.rsm.command import (
+from concoord_ray.protocol.commands import (
     REFUSED,
-    Busy,
     Call,
     Entry,
     Outcome,
     Quarantine,
     Refusal,
-    Reply,
     decode_batch,
     decode_command,
 )
-from concoord_ray.rsm.service import Service, ToClient
+from concoord_ray.protocol.messages import Busy, Reply
+from concoord_ray.protocol.results import Applied, Expiry
+from concoord_ray.roles import metrics
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.metrics import EventKind, Meter, log_event
+from concoord_ray.serving.service import Service, ToClient
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import time
 
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport, Report
-from concoord_ray.roles.node import SILENT_AFTER_S, Node, exit_broken
+from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ class RegistryRole:
     """One registry of one ensemble. It knows only what it was told over connections that are still open."""
 
     def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
-        self.node = Node(boot, place, discovery, self)
+        self.node = Participant(boot, place, discovery, self)
         self._discovery = discovery
         self._members: dict[tuple[Role, int], MemberReport] = {}
         self._heard_at_s: dict[tuple[Role, int], float] = {}

@@ -1,4 +1,4 @@
-"""Run a replica as a process: step the core (``rsm.service``: consensus and clients), and execute what is decided.
+"""Run a replica as a process: step the core (``serving.service``: consensus and clients), and execute what is decided.
 
 The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is in flight it
 is proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one
@@ -20,25 +20,26 @@ from typing import Any, get_args
 
 import msgspec
 
+from concoord_ray.disk.files import HAS_BEGUN, SnapshotFiles, machine_faults, open_furthest
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
 from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import NOOP, Reading, Verdict
+from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, ServiceMessage
+from concoord_ray.protocol.results import Applied
+from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
-from concoord_ray.roles.node import AWAY_TICKS, FailStop, Node, PeerSender, begin_again_if_free
+from concoord_ray.roles.participant import AWAY_TICKS, FailStop, Participant, PeerSender, begin_again_if_free
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
-from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import NOOP, KeepAlive, Read, Reading, Reply, Request, ServiceMessage, Verdict
-from concoord_ray.rsm.executor import Applied
-from concoord_ray.rsm.service import Service, ToClient
-from concoord_ray.rsm.snapshot import SnapshotFailed, header
-from concoord_ray.rsm.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
-from concoord_ray.storage.files import HAS_BEGUN, SnapshotFiles, machine_faults, open_furthest
+from concoord_ray.serving.service import Service, ToClient
+from concoord_ray.serving.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class ReplicaRole:
     """One replica of one ensemble."""
 
     def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
-        self.node = Node(boot, place, discovery, self, tick_interval_s=TICK_INTERVAL_S)
+        self.node = Participant(boot, place, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self._config = boot.config
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=place.is_restarted)
@@ -449,7 +450,7 @@ class ReplicaRole:
 class SnapshotStore:
     """The snapshots of one replica. Its methods run on the loop, which never waits for the disk.
 
-    A restart begins from the newest, and the log below it may be dropped. ``rsm.transfer.SnapshotSchedule`` decides
+    A restart begins from the newest, and the log below it may be dropped. ``serving.transfer.SnapshotSchedule`` decides
     when one is due; this class writes it.
 
     The role ends if a write fails, because the disk is full for example: without snapshots the log is kept, and would
@@ -537,8 +538,8 @@ class Replies:
     If a client does not read, its answers wait here, and no other client waits. ``crowded`` is called when a client
     stops reading, ``has_room`` when it goes on. The number of answers is bounded: the executor bounds unacknowledged
     answers of commands, and no more reads are executed until the client has read its answers
-    (``rsm.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again over
-    another.
+    (``serving.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again
+    over another.
     """
 
     def __init__(

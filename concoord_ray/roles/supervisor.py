@@ -17,28 +17,29 @@ from functools import partial
 from itertools import islice
 
 from concoord_ray.paxos.messages import Decided
-from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.executor import (
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import OUTSIDE_LOG, Reading, Verdict, decode_outline, has_raised
+from concoord_ray.protocol.jobs import (
     PIECE_BYTES,
     Execute,
     Executed,
-    Failed,
+    ExecutorRequest,
+    ExecutorResponse,
     Forked,
     Piece,
-    Request,
-    Response,
+    RequestFailed,
     Restore,
     Save,
     Saved,
 )
-from concoord_ray.roles.node import FailStop
-from concoord_ray.roles.process import ExecutorProcess
-from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import OUTSIDE_LOG, Reading, Reply, Verdict, decode_outline, has_raised
-from concoord_ray.rsm.executor import Applied
-from concoord_ray.rsm.marker import Position
-from concoord_ray.rsm.snapshot import SnapshotFailed, SnapshotUnusable, header
-from concoord_ray.rsm.transfer import Snapshot
+from concoord_ray.protocol.marker import Position
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.results import Applied
+from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.executor_link import ExecutorLink
+from concoord_ray.roles.participant import FailStop
+from concoord_ray.serving.transfer import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +74,7 @@ class _Watchdog:
         #: Whether the garbage collector was running at each look.
         self._was_collecting = False
 
-    def is_hung(self, process: ExecutorProcess, passed_s: float) -> bool:
+    def is_hung(self, process: ExecutorLink, passed_s: float) -> bool:
         """Return whether a busy process has made no progress within the timeout."""
         before, at = self.position, process.position()
         is_same = before is not None and before.step == at.step
@@ -86,7 +87,7 @@ class _Watchdog:
         """Stop timing, since the process is idle or gone."""
         self.position, self.running_s, self._is_hung = None, 0.0, False
 
-    def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> Verdict | None:
+    def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
         """Return the fault of a process that has died or hangs; None if its work should be tried again.
 
         One death proves nothing, since a busy process that somebody kills is always running something. Nor does one in
@@ -112,19 +113,19 @@ class _Snapshots:
     def __init__(self, timeout_s: float) -> None:
         #: Set while a snapshot is wanted.
         self.taken: Taken | None = None
-        self.process: ExecutorProcess | None = None
+        self.process: ExecutorLink | None = None
         self.watchdog = _Watchdog(timeout_s)
         self._data = ChunkedBytes()
         #: Objects that have failed a snapshot. Those that are quarantined are left out of the next.
         self._unsavable: list[int] = []
 
-    def begin(self, process: ExecutorProcess) -> None:
+    def begin(self, process: ExecutorLink) -> None:
         """Have a copy of the executor take the snapshot."""
         self.process = process
         self.watchdog.reset()
         process.send(Save(self._unsavable))
 
-    def receive(self, process: ExecutorProcess, response: Response | None) -> None:
+    def receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
         """Handle a response of the copy; None if it has died or hangs."""
         if type(response) is Piece:
             self._data.write(response.data)
@@ -132,7 +133,7 @@ class _Snapshots:
             self._unsavable = response.omitted
             self.watchdog.forgive()
             self.end(Snapshot(response.slot, self._data))
-        elif type(response) is Failed:
+        elif type(response) is RequestFailed:
             self.end(SnapshotFailed(response.fault.cause, min(response.fault.objects, default=None)))
         elif (fault := self.watchdog.blame(process)) is not None:
             text = f"No snapshot because {fault.method} of object {fault.objects[0]} {fault.cause}."
@@ -191,9 +192,9 @@ class Supervisor:
         self._spawn()
 
     def _spawn(self) -> None:
-        self._first = self._executor = ExecutorProcess(self._receiver)
+        self._first = self._executor = ExecutorLink(self._receiver)
         self._executor.spawn(self._boot)
-        self._standby: ExecutorProcess | None = None
+        self._standby: ExecutorLink | None = None
         self._needs_standby = True
         #: Whether the standby lacks threads that a library relies on; and the snapshot that then takes its state to a
         #: new interpreter.
@@ -202,7 +203,7 @@ class Supervisor:
         #: The time and the size of the log that the executor is ahead of the standby.
         self._ahead_s, self._ahead_bytes = 0.0, 0
         #: The executor's unanswered request: a job, the copy that it forks, or the snapshot that it restores.
-        self._pending: Execute | ExecutorProcess | ChunkedBytes | None = None
+        self._pending: Execute | ExecutorLink | ChunkedBytes | None = None
 
     # Called by the role.
 
@@ -318,7 +319,7 @@ class Supervisor:
         reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
         return Execute(values, self._verdicts, reads, self._keeps_garbage) if values or reads else None
 
-    def _receive(self, process: ExecutorProcess, response: Response | None) -> None:
+    def _receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
         """Handle a response; None if the process has died or hangs."""
         if type(response) is Executed:
             self._executed(response)
@@ -330,7 +331,7 @@ class Supervisor:
             self._standby, self._needs_standby = None, True
         elif type(response) is Forked:
             self._forked(response)
-        elif type(response) is Failed:
+        elif type(response) is RequestFailed:
             self._failed(response.fault)
         elif process is self._executor:
             self._died()
@@ -357,7 +358,7 @@ class Supervisor:
 
     def _forked(self, response: Forked) -> None:
         copy, self._pending = self._pending, None
-        assert isinstance(copy, ExecutorProcess)
+        assert isinstance(copy, ExecutorLink)
         if not response.pid or not copy.is_open:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")
@@ -450,11 +451,11 @@ class Supervisor:
     def _kill_executor(self) -> None:
         self._executor.kill()
         self._watchdog.reset()
-        if isinstance(self._pending, ExecutorProcess):
+        if isinstance(self._pending, ExecutorLink):
             self._pending.kill()
 
 
-def _restoration(snapshot: ChunkedBytes, skip: list[int]) -> Iterator[Request]:
+def _restoration(snapshot: ChunkedBytes, skip: list[int]) -> Iterator[ExecutorRequest]:
     for begin in range(0, len(snapshot), PIECE_BYTES):
         yield Piece(snapshot.cut(begin, PIECE_BYTES))
     yield Restore(skip)

@@ -26,26 +26,25 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
     TakeOver,
 )
-from concoord_ray.roles.directory import AskDirectory, Directory, Report
-from concoord_ray.rsm.command import (
+from concoord_ray.protocol.commands import Outcome, Verdict
+from concoord_ray.protocol.messages import (
     Burst,
     Busy,
     KeepAlive,
     Kept,
     Leading,
     NotLeader,
-    Outcome,
     Read,
     Reply,
     Request,
     ServiceMessage,
-    Verdict,
 )
-from concoord_ray.rsm.digest import DigestReport, Reinstall
+from concoord_ray.protocol.results import DigestReport, Reinstall
+from concoord_ray.roles.directory import AskDirectory, Directory, Report
 
 
-class Watch(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):
-    """Client to its node's gateway: my process and my current session. Replaces the client's earlier ``Watch``."""
+class WatchProcess(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):
+    """Client to its node's gateway: my process and my current session. It replaces the client's earlier one."""
 
     session: int
     pid: int
@@ -69,7 +68,7 @@ class Post(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field="type
     result: Result
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field="type"):
+class RefUpdate(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field="type"):
     """Client to gateway, regularly: the keys of new ObjectRefs that I will post to, and of those that have resolved."""
 
     pending: list[str]
@@ -88,7 +87,7 @@ WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
-    Report, Directory, AskDirectory, Watch, Post, Claim, Serving, ShuttingDown,
+    Report, Directory, AskDirectory, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 
 #: Messages that overtake large values in the send queue: heartbeats, and what all others may wait for.

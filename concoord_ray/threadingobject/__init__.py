@@ -4,7 +4,7 @@ A replicated object holds them as attributes, and returns what their methods ret
 """
 
 from concoord_ray import _name_modules_by_class
-from concoord_ray.threadingobject.locks import (
+from concoord_ray.objects.locks import (
     DBarrier,
     DCondition,
     DCountDownLatch,
@@ -14,9 +14,9 @@ from concoord_ray.threadingobject.locks import (
     DRLock,
     DRWLock,
 )
-from concoord_ray.threadingobject.queues import DLifoQueue, DPriorityQueue, DQueue
-from concoord_ray.threadingobject.rate_limiter import DRateLimiter
-from concoord_ray.threadingobject.semaphores import DBoundedSemaphore, DSemaphore
+from concoord_ray.objects.queues import DLifoQueue, DPriorityQueue, DQueue
+from concoord_ray.objects.rate_limiter import DRateLimiter
+from concoord_ray.objects.semaphores import DBoundedSemaphore, DSemaphore
 
 __all__ = [
     "DBarrier",

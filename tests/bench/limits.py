@@ -23,7 +23,8 @@ from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.client.session import ClientSession, Ending
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.attachment import attachment_to
-from concoord_ray.rsm.command import Call, Kept, Request
+from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.messages import Kept, Request
 from concoord_ray.testing import Faults
 from tests.integration.machines import with_descendants
 from tests.integration.waiting import until

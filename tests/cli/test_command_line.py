@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray import ensemble
+from concoord_ray.api import recovery
 from concoord_ray.cli import main, make_parser, operate
 from concoord_ray.cluster.settings import config_of
 
@@ -144,7 +144,7 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(operate, "connect", lambda _: None)
-    monkeypatch.setattr(ensemble, "recover", recovered)
+    monkeypatch.setattr(recovery, "recover", recovered)
     for more in ([], ["--storage", "data"]):
         assert main(["recover", "--name", "x", *more]) == 0
     assert asked == ["", str(tmp_path / "data")]

@@ -28,8 +28,8 @@ from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
-from concoord_ray.rsm.command import About, MethodFlag, ObjectInfo, Quarantine
-from concoord_ray.rsm.inspection import Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
+from concoord_ray.protocol.commands import About, MethodFlag, ObjectInfo, Quarantine
+from concoord_ray.protocol.reports import Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
 
 
 def member(role: str, index: int, **fields: Any) -> MemberStatus:

@@ -13,11 +13,11 @@ import pytest
 
 from concoord_ray.cli.web import PageData, Server
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
-from concoord_ray.cluster.records import Event
+from concoord_ray.cluster.records import LoggedEvent
 from concoord_ray.errors import ConfigurationError, QuorumLost
 
 PATIENCE_S = 20.0
-EVENT = Event(1.5, "election", "replica 0 leads")
+EVENT = LoggedEvent(1.5, "election", "replica 0 leads")
 DEAD = MemberStatus("replica", 0, None, None, None, None, alive=False, in_view=True)
 STATUS = EnsembleStatus("default", "e", 0, None, (DEAD,), (), (), ())
 

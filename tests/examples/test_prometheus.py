@@ -21,7 +21,7 @@ from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, require, run_isolat
 from tests.deploy.test_monitoring import FILES, SERIES
 from tests.integration.members import await_full_strength, kill
 from tests.integration.waiting import until
-from tests.ray_private import worker_logs
+from tests.support.ray_private import worker_logs
 
 ENDPOINT = f"{FIRST}:8080"
 PROMETHEUS = "127.0.0.1:9090"

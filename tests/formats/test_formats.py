@@ -18,21 +18,20 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
-from concoord_ray.rsm import schema
-from concoord_ray.rsm.command import CloseSession, Lookup
-from concoord_ray.rsm.executor import Executor
-from concoord_ray.rsm.objects import refuse
-from concoord_ray.rsm.snapshot import STATE_FORMAT
-from concoord_ray.storage.files import read_file
+from concoord_ray.disk.files import read_file
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.pickling import tags
+from concoord_ray.protocol.commands import CloseSession, Lookup
+from concoord_ray.protocol.snapshots import STATE_FORMAT
+from concoord_ray.store.table import refuse
 from tests.formats import app
 from tests.formats.write import FOLDER, first_half
-from tests.local import local_ensemble
-from tests.rsm.log import Client, calling, result
-from tests.rsm.restored import RestoredLog
+from tests.machine.log import Client, calling, result
+from tests.machine.restored import RestoredLog
+from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
-PORTABLE = [path for path in BACKUPS if not path.name.startswith("format6")]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -40,7 +39,7 @@ def each_of(paths: list[Path]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("path", paths, ids=[path.stem for path in paths])
 
 
-def restore(executor: Executor, data: bytes) -> None:
+def restore(executor: StateMachine, data: bytes) -> None:
     executor.restore(data)
     for object_id in list(executor.unreadable):
         executor.freeze(object_id, FROZEN)
@@ -91,18 +90,18 @@ def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
     check_shipped_objects(holder, ids)
 
 
-@each_of(PORTABLE)
+@each_of(BACKUPS)
 def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
     check_shipped_objects(*resumed(path, from_backup=True, replays=False))
 
 
-@each_of([path for path in PORTABLE if path not in OURS])
+@each_of([path for path in BACKUPS if path not in OURS])
 @pytest.mark.filterwarnings("ignore:Jobs.add changes")
 def test_objects_of_another_python_work_when_they_get_their_classes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with local_ensemble(monkeypatch) as here:
-        moving = Executor("here")
+        moving = StateMachine("here")
         moving.restore(read_file(path)[1], load=False)
         restore(here.executor, moving.moved_to(here.client.boot.ensemble))
         jobs, boss, keys = (here._handle(here.executor._objects.find(name)) for name in ("jobs", "boss", "keys"))
@@ -112,15 +111,9 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
-        again = Executor(here.client.boot.ensemble)
+        again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again._objects.instances()) == len(again._objects)
-
-
-@each_of([path for path in BACKUPS if path not in PORTABLE and path not in OURS])
-def test_format_6_of_another_python_is_refused_with_the_way_out(path: Path) -> None:
-    with pytest.raises(concoord.SnapshotUnusable, match="take a new backup"):
-        Executor("here").restore(read_file(path)[1])
 
 
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
@@ -128,15 +121,15 @@ def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     assert isinstance(log, RestoredLog)
     data = b"".join([bytes(log.executors[0].snapshot()), *log.batches])
     pickled_names = re.findall(rb"\x8c.(concoord_ray[\w.]*)\x94", data, re.DOTALL)
-    assert set(pickled_names) == {b"concoord_ray.rsm.schema"}
+    assert set(pickled_names) == {b"concoord_ray.pickling.tags"}
 
 
 def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
-    found = {schema.tagged(tag, 1) for tag in schema.HOMES}
+    found = {tags.tagged(tag, 1) for tag in tags.HOMES}
     for package, names in ((objects, objects), (concoord, objects), (threadingobject, threadingobject)):
         assert {getattr(package, name) for name in names.__all__} <= found
     with pytest.raises(pickle.UnpicklingError, match="later release"):
-        schema.tagged("lock/DLock", 99)
+        tags.tagged("lock/DLock", 99)
 
 
 def attributes_by_tag() -> dict[str, str]:
@@ -145,7 +138,7 @@ def attributes_by_tag() -> dict[str, str]:
     seen, found = set(map(id, todo)), {}
     for each in todo:
         kind = type(each)
-        if reduced := schema.reduce_tagged(kind):
+        if reduced := tags.reduce_tagged(kind):
             ordered = getattr(kind, "_fields", ()) or getattr(kind, "__struct_fields__", ())
             names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
             found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
@@ -157,6 +150,6 @@ def attributes_by_tag() -> dict[str, str]:
 
 
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
-    """``rsm.schema`` says what to do. Add lines to the file, and change none."""
+    """``pickling.tags`` says what to do. Add lines to the file, and change none."""
     recorded = json.loads((FOLDER / "attributes.json").read_text(encoding="utf-8"))
     assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag) != names} == {}

@@ -14,13 +14,13 @@ import msgspec
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.rsm.classes import ship_by_value
-from concoord_ray.rsm.command import CloseSession, Delete, encode_message
-from concoord_ray.rsm.snapshot import STATE_FORMAT
-from concoord_ray.storage.files import write_file
+from concoord_ray.disk.files import write_file
+from concoord_ray.pickling.versions import ship_by_value
+from concoord_ray.protocol.commands import CloseSession, Delete, encode_message
+from concoord_ray.protocol.snapshots import STATE_FORMAT
 from tests.formats import app
-from tests.rsm.log import Client, Handle, result
-from tests.rsm.restored import RestoredLog
+from tests.machine.log import Client, Handle, result
+from tests.machine.restored import RestoredLog
 
 FOLDER = Path(__file__).parent
 SHIPPED = sorted(set(objects.__all__) - {"Dict"})

@@ -22,9 +22,9 @@ import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength
-from tests.ray_private import fail_calls
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
+from tests.support.ray_private import fail_calls
 
 #: Probability that one of Ray's own calls fails before it is sent, and after it was answered, in percent.
 _FAILING_PERCENT = 5

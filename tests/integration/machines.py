@@ -23,9 +23,9 @@ from tests.integration.drivers import Drivers
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import until
-from tests.ray_private import QUICK_HEALTH_CHECKS, Cluster, keep_gcs_on_disk, raylet_of
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
+from tests.support.ray_private import QUICK_HEALTH_CHECKS, Cluster, keep_gcs_on_disk, raylet_of
 
 #: Enough for a gateway, too little for a bundle of members.
 _HEAD_MEMORY_BYTES = 2 << 20

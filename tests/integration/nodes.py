@@ -23,7 +23,7 @@ import ray
 from concoord_ray.cluster.actors import alive_nodes
 from tests.integration.machines import with_descendants
 from tests.integration.waiting import until
-from tests.ray_private import worker_logs
+from tests.support.ray_private import worker_logs
 
 _BIN = Path(sys.executable).parent
 _MARK = "TEST_RAY_NODE"

@@ -22,7 +22,7 @@ from concoord_ray.net.links import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
-from tests.ray_private import session_directory, worker_logs
+from tests.support.ray_private import session_directory, worker_logs
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 

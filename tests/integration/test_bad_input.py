@@ -1,7 +1,7 @@
 """Invalid input from user code and from the network: the caller gets an error, and all members keep running.
 
-``tests/rsm/test_bad_input.py`` has more cases; here are those that could crash a process. At the end all replicas must
-have the same state, and none may have restarted.
+``tests/machine/test_bad_input.py`` has more cases; here are those that could crash a process. At the end all replicas
+must have the same state, and none may have restarted.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import Handle
 from concoord_ray.cluster import actors, records
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Dialer
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.pickling.digest import digest
+from concoord_ray.protocol.commands import Entry
+from concoord_ray.protocol.messages import KeepAlive, Read, Request
 from concoord_ray.roles.wire import encode
-from concoord_ray.rsm.command import Entry, KeepAlive, Read, Request
-from concoord_ray.rsm.digest import digest
-from concoord_ray.rsm.executor import Executor
 from tests.integration.members import await_all_alive
 from tests.integration.samples import Call, by_aio, by_remote, every_path
 
@@ -305,7 +306,7 @@ def assert_replicas_agree(name: str) -> None:
     slot = max(replica.applied_slot or 0 for replica in replicas)
     states = []
     for replica in replicas:
-        executor = Executor(plan.ensemble, plan.config)
+        executor = StateMachine(plan.ensemble, plan.config)
         executor.restore(actors.snapshot_of(plan, replica.index, slot, 60.0))
         objects = executor._objects.instances()
         states.append({info.object_id: digest(instance, budget=1_000_000, seed=0) for info, instance in objects})

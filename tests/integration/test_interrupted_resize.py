@@ -13,9 +13,9 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.cluster import records, restart
+from concoord_ray.disk.durable import DurableStorage
+from concoord_ray.disk.files import is_locked
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PValue, Role, View, stop_sign
-from concoord_ray.storage.durable import DurableStorage
-from concoord_ray.storage.files import is_locked
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.waiting import until
 

@@ -18,7 +18,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli import SUBCOMMANDS, main
-from concoord_ray.rsm.inspection import ObjectUse
+from concoord_ray.protocol.reports import ObjectUse
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]

@@ -266,7 +266,7 @@ def test_calls_succeed_or_are_refused_while_a_replica_is_paused(own_ensemble: Ma
     assert_no_restart(name, before, 400)
 
 
-#: tests/rsm/test_snapshot.py measures the cost of 20,000 for the replicas.
+#: tests/machine/test_snapshot.py measures the cost of 20,000 for the replicas.
 PARKED = 5_000
 
 

@@ -13,7 +13,7 @@ TWO_NODES = """
 import ray
 import concoord_ray as concoord
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from tests.ray_private import Cluster
+from tests.support.ray_private import Cluster
 
 cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1})
 cluster.add_node(num_cpus=1)

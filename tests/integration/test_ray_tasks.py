@@ -14,16 +14,16 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from concoord_ray.classic.proxy import Proxy
+from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.client.calls import current_owner
-from concoord_ray.client.proxy import Proxy
-from concoord_ray.client.ticket import Endpoint
 from concoord_ray.objects import Lock
-from concoord_ray.rsm.context import IN_TASK
+from concoord_ray.protocol.owners import IN_TASK
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.waiting import until
-from tests.members import members
-from tests.ray_private import ONE_ITEM_AT_A_TIME
-from tests.rsm.log import calling
+from tests.machine.log import calling
+from tests.support.members import members
+from tests.support.ray_private import ONE_ITEM_AT_A_TIME
 
 pytestmark = [pytest.mark.ray]
 

@@ -22,8 +22,9 @@ from concoord_ray import Handle, MemberStatus
 from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.net.links import Links, Target
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import Call, Entry, Outcome, decode_plain, encode_message
+from concoord_ray.protocol.messages import NotLeader, Read, Reply
 from concoord_ray.roles.wire import decode, encode
-from concoord_ray.rsm.command import Call, Entry, NotLeader, Outcome, Read, Reply, decode_plain, encode_message
 from tests.integration.machines import Ensembles, Machines, is_running, node_of, run_apart
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until

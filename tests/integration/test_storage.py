@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.rsm.snapshot import header
-from concoord_ray.storage.files import read_file
+from concoord_ray.disk.files import read_file
+from concoord_ray.protocol.snapshots import header
+from tests.disk.pieces import flip
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_full_strength, kill
-from tests.storage.pieces import flip
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
 

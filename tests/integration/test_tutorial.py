@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray import ensemble
+from concoord_ray.api import ensemble
 from concoord_ray.cluster import records
 from concoord_ray.logs import LogReceiver
 from tests.integration.drivers import Driver, Drivers

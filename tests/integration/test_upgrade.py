@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.rsm.command import Lookup
+from concoord_ray.protocol.commands import Lookup
 from tests.formats import app
 from tests.formats.write import FOLDER
 from tests.integration.conftest import MakeEnsemble
@@ -176,12 +175,3 @@ def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
         assert concoord.upgrade("boss", app.Boss, ensemble="moved").has(0) is True
     finally:
         concoord.shutdown("moved")
-
-
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="a data directory needs the Python that wrote it")
-def test_a_data_directory_of_format_6_starts(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    with zipfile.ZipFile(FOLDER / "format6-python311.zip") as archive:
-        archive.extractall(tmp_path)
-    own_ensemble("golden", storage=str(tmp_path), replicas=1, acceptors=1)
-    assert concoord.get("Counter", ensemble="golden").increment() == 42
-    assert concoord.get("jobs", ensemble="golden").check() == [[1, 2], 2, True, True, 9]

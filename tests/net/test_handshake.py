@@ -15,7 +15,7 @@ from concoord_ray.net.handshake import (
     ConnectorHandshake,
     ListenerHandshake,
     PeerIdentity,
-    Refusal,
+    RefusalReason,
     Step,
     WrongMember,
 )
@@ -80,13 +80,13 @@ def test_nonces_are_never_reused() -> None:
 @pytest.mark.parametrize(
     ("changes", "refusal", "error", "says"),
     [
-        ({"protocol": PROTOCOL_VERSION + 1}, Refusal.PROTOCOL, ConfigurationError, "install the same version"),
-        ({"python": "2.7"}, Refusal.PYTHON, ConfigurationError, "same minor version of Python"),
-        ({"ensemble": "other"}, Refusal.ENSEMBLE, ConfigurationError, "another ensemble"),
+        ({"protocol": PROTOCOL_VERSION + 1}, RefusalReason.PROTOCOL, ConfigurationError, "install the same version"),
+        ({"python": "2.7"}, RefusalReason.PYTHON, ConfigurationError, "same minor version of Python"),
+        ({"ensemble": "other"}, RefusalReason.ENSEMBLE, ConfigurationError, "another ensemble"),
     ],
 )
 def test_incompatible_peers_are_refused_with_the_reason(
-    changes: dict[str, Any], refusal: Refusal, error: type[ConcoordError], says: str
+    changes: dict[str, Any], refusal: RefusalReason, error: type[ConcoordError], says: str
 ) -> None:
     stranger = msgspec.structs.replace(CLIENT, **changes)
     at_connector, at_listener = exchange(ConnectorHandshake(stranger, SECRET), ListenerHandshake(REPLICA, SECRET))
@@ -108,14 +108,14 @@ def test_a_connector_checks_the_listeners_versions_itself() -> None:
     connector = ConnectorHandshake(CLIENT, SECRET)
     challenge = handshake.Challenge(future, b"n" * 32, b"p" * 32)
     step = connector.receive(msgspec.msgpack.encode(challenge))
-    assert step.refusal is Refusal.PROTOCOL
+    assert step.refusal is RefusalReason.PROTOCOL
 
 
 def test_a_wrong_secret_is_unauthorized_on_both_sides() -> None:
     at_connector, at_listener = exchange(ConnectorHandshake(CLIENT, OTHER_SECRET), ListenerHandshake(REPLICA, SECRET))
     for step in (at_connector, at_listener):
         assert isinstance(step.error, Unauthorized)
-        assert step.refusal is Refusal.UNAUTHORIZED
+        assert step.refusal is RefusalReason.UNAUTHORIZED
         assert "give this process the secret" in str(step.error)
 
 
@@ -212,7 +212,7 @@ def test_messages_after_the_end_of_the_handshake_are_refused(then: str) -> None:
 
 
 def test_a_refusal_that_no_listener_sends_is_a_protocol_violation() -> None:
-    refused = msgspec.msgpack.encode(handshake.Refused(Refusal.TIMEOUT))
+    refused = msgspec.msgpack.encode(handshake.Refused(RefusalReason.TIMEOUT))
     assert isinstance(ConnectorHandshake(CLIENT, SECRET).receive(refused).error, ProtocolViolation)
 
 

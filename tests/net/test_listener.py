@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, links
 from concoord_ray.net.connection import frame
-from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, Refusal
+from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
 from concoord_ray.net.links import Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, Stranger, run, until
 
@@ -24,17 +24,17 @@ HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
 @pytest.mark.parametrize(
     ("says", "refusal"),
     [
-        pytest.param(b"GET / HTTP/1.1\r\n\r\n", Refusal.MALFORMED, id="http"),
-        pytest.param(b"\x00\x00\x00\x00", Refusal.MALFORMED, id="empty frame"),
-        pytest.param((4097).to_bytes(4, "big"), Refusal.MALFORMED, id="a frame above the strangers' limit"),
-        pytest.param(frame(b"\xff" * 100), Refusal.MALFORMED, id="garbage in a frame"),
-        pytest.param(HELLO + frame(b"\xff" * 100), Refusal.MALFORMED, id="garbage after the hello"),
-        pytest.param(HELLO + HELLO, Refusal.MALFORMED, id="a hello twice"),
-        pytest.param(HELLO + frame(msgspec.msgpack.encode(["concoord.proof", b"p" * 32])), Refusal.UNAUTHORIZED),
+        pytest.param(b"GET / HTTP/1.1\r\n\r\n", RefusalReason.MALFORMED, id="http"),
+        pytest.param(b"\x00\x00\x00\x00", RefusalReason.MALFORMED, id="empty frame"),
+        pytest.param((4097).to_bytes(4, "big"), RefusalReason.MALFORMED, id="a frame above the strangers' limit"),
+        pytest.param(frame(b"\xff" * 100), RefusalReason.MALFORMED, id="garbage in a frame"),
+        pytest.param(HELLO + frame(b"\xff" * 100), RefusalReason.MALFORMED, id="garbage after the hello"),
+        pytest.param(HELLO + HELLO, RefusalReason.MALFORMED, id="a hello twice"),
+        pytest.param(HELLO + frame(msgspec.msgpack.encode(["concoord.proof", b"p" * 32])), RefusalReason.UNAUTHORIZED),
     ],
 )
 def test_connections_that_fail_the_handshake_are_closed_and_counted(
-    new_loop: Loop, says: bytes, refusal: Refusal
+    new_loop: Loop, says: bytes, refusal: RefusalReason
 ) -> None:
     async def main() -> None:
         recorder = Recorder()
@@ -58,7 +58,7 @@ def test_connections_that_end_during_the_handshake_are_counted(new_loop: Loop) -
             stranger.say(HELLO[:20])
             await stranger.leave()
             await until(lambda: listener.refused == 1)
-            assert listener.stats.refused_by_reason == {Refusal.LEFT: 1}
+            assert listener.stats.refused_by_reason == {RefusalReason.LEFT: 1}
 
     run(new_loop, main())
 
@@ -72,7 +72,7 @@ def test_a_slow_handshake_times_out_in_any_state(new_loop: Loop, monkeypatch: py
             stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
             stranger.say(says)
             await stranger.hear_end()
-            assert listener.stats.refused_by_reason == {Refusal.TIMEOUT: 1}
+            assert listener.stats.refused_by_reason == {RefusalReason.TIMEOUT: 1}
             assert listener.stats.unauthenticated == 0
 
     run(new_loop, main())
@@ -112,7 +112,7 @@ def test_unauthenticated_connections_are_limited(new_loop: Loop, monkeypatch: py
             await until(lambda: listener.stats.unauthenticated == 2)
             one_more = await Stranger.to(address)
             assert await one_more.hear_end() == b""
-            assert listener.stats.refused_by_reason == {Refusal.CROWDED: 1}
+            assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
             for stranger in patient:
                 await stranger.leave()
             await until(lambda: listener.stats.unauthenticated == 0)
@@ -138,7 +138,7 @@ def test_silent_connections_make_room_for_new_ones(new_loop: Loop, monkeypatch: 
             one_more.say(HELLO)
             assert await one_more.hear_frame()
             assert await silent[0].hear_end() == b""
-            assert listener.stats.refused_by_reason == {Refusal.CROWDED: 1}
+            assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
             for stranger in (silent[1], one_more):
                 await stranger.leave()
 

@@ -10,7 +10,7 @@ import pytest
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, handshake, links
-from concoord_ray.net.handshake import Address, Refusal
+from concoord_ray.net.handshake import Address, RefusalReason
 from concoord_ray.net.links import Dialer, Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Recorder, Stranger, run, until
 
@@ -144,7 +144,7 @@ def test_a_certificate_of_another_ca_is_refused(
             assert isinstance(failures[0], ConfigurationError)
             assert "use certificates of one CA" in str(failures[0])
             await until(lambda: listener.refused == 1)
-            assert listener.stats.refused_by_reason == {Refusal.TLS: 1}
+            assert listener.stats.refused_by_reason == {RefusalReason.TLS: 1}
             dialer.close()
             await dialer.wait_closed()
 
@@ -168,7 +168,7 @@ def test_a_dialer_without_a_certificate_is_refused(
             dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=bare)
             dialer.dial(await listener.start("127.0.0.1", 0))
             await until(lambda: listener.refused >= 1)
-            assert listener.stats.refused_by_reason[Refusal.TLS] >= 1
+            assert listener.stats.refused_by_reason[RefusalReason.TLS] >= 1
             assert server.connections == []
             dialer.close()
             await dialer.wait_closed()
@@ -198,7 +198,7 @@ def test_connections_without_tls_are_refused_by_a_tls_port(
             await until(lambda: listener.refused == 3)
             assert listener.stats.unauthenticated == 0
             # Connections count from the accept on, before TLS.
-            assert listener.stats.refused_by_reason[Refusal.CROWDED] == 1
+            assert listener.stats.refused_by_reason[RefusalReason.CROWDED] == 1
 
     run(new_loop, main())
 

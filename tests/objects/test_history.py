@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from concoord_ray import CallTimeout, Change, HistoryLost
 from concoord_ray.objects import AtomicLong, AtomicReference, Map, history
-from tests.local import local_ensemble
-from tests.threadingobject.calls import RestoredStory, Story
+from tests.objects.calls import RestoredStory, Story
+from tests.support.local import local_ensemble
 
 KEYS, VALUES = st.sampled_from("abc"), st.integers(0, 2)
 WRITES = st.one_of(

@@ -12,7 +12,7 @@ from concoord_ray.objects import (
     NameserverCoord,
     Pinger,
 )
-from tests.threadingobject.calls import Story
+from tests.objects.calls import Story
 
 
 def test_members_of_a_membership_stay_until_they_are_removed() -> None:

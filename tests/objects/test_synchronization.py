@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.objects import Counter, Lock, Semaphore
-from concoord_ray.rsm.command import MethodFlag
-from concoord_ray.rsm.methods import method_flags
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.methods import method_flags
 
 
 @pytest.mark.parametrize(

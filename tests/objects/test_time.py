@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import concoord_ray as concoord
+from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.objects import Counter, Map, RateLimiter
-from concoord_ray.rsm.command import Construct, Delete
-from concoord_ray.rsm.quarantine import CannotExecute
-from tests.members import PATIENCE_S, members
-from tests.rsm.log import Handle, calling, creation, upgrading
-from tests.threadingobject.calls import RestoredStory, Story
+from concoord_ray.protocol.commands import Construct, Delete
+from tests.machine.log import Handle, calling, creation, upgrading
+from tests.objects.calls import RestoredStory, Story
+from tests.support.members import PATIENCE_S, members
 
 
 class Clock:
@@ -84,7 +84,7 @@ def test_a_failed_constructor_leaves_no_timers() -> None:
 
 
 def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.rsm.calls._MAX_TIMER_GROWTH", 3)
+    monkeypatch.setattr("concoord_ray.machine.replies._MAX_TIMER_GROWTH", 3)
     story = Story(Rabbits)
     story.passes(1)
     with pytest.raises(CannotExecute, match="grown in number") as stopped:

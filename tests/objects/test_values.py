@@ -20,7 +20,7 @@ from concoord_ray.objects import (
     Stack,
 )
 from concoord_ray.objects.values import Job
-from tests.threadingobject.calls import Story
+from tests.objects.calls import Story
 
 
 def test_a_counter_counts_up_and_down() -> None:

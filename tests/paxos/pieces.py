@@ -9,7 +9,7 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.messages import Ballot, Member, Message, Outputs, P1a, P1b, P2a, P2b, PValue, Role, View
 from concoord_ray.paxos.replica import Replica
-from tests.tuning import TunedConfig
+from tests.support.tuning import TunedConfig
 
 NOOP = b"noop"
 CONFIG = TunedConfig(election_timeout_s=1.0, catch_up_page_bytes=1 << 20)

@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from concoord_ray.paxos.election import Election, Standing
+from concoord_ray.paxos.election import LeaderElection, Standing
 from concoord_ray.paxos.messages import BOTTOM
 from tests.paxos.pieces import CONFIG, ballot, replica
 
 
-def election(index: int = 0, seed: int = 0) -> Election:
-    return Election(replica(index), CONFIG, rng=random.Random(seed), now_s=0.0)
+def election(index: int = 0, seed: int = 0) -> LeaderElection:
+    return LeaderElection(replica(index), CONFIG, rng=random.Random(seed), now_s=0.0)
 
 
 def test_timeouts_are_drawn_between_one_and_two_election_timeouts() -> None:
@@ -26,7 +26,7 @@ def test_timeouts_are_drawn_between_one_and_two_election_timeouts() -> None:
 
 
 def test_the_same_seed_draws_the_same_timeouts() -> None:
-    def draws(one: Election) -> list[float]:
+    def draws(one: LeaderElection) -> list[float]:
         drawn = []
         for _ in range(5):
             one.wait(0.0)

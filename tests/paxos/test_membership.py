@@ -8,7 +8,7 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import Learner, Truncation
-from concoord_ray.paxos.membership import Membership, Size, is_reached
+from concoord_ray.paxos.membership import Size, ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Progress, View
 from tests.paxos.pieces import acceptor, follower, replica, view
 
@@ -67,7 +67,7 @@ def test_a_resize_needs_members_with_the_right_indices() -> None:
 
 def judged(size: Size, current: View, alive: tuple[int, ...], replicas: tuple[int, ...]) -> tuple[list[int], list[int]]:
     """Return the member indices of the view that replica 0 wants while these acceptors and other replicas answer."""
-    membership, truncation = Membership(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
     membership.size = size
     for index in alive:
         membership.heard(acceptor(index), 10.0)
@@ -78,7 +78,7 @@ def judged(size: Size, current: View, alive: tuple[int, ...], replicas: tuple[in
 
 
 def test_an_ensemble_does_not_shrink_to_a_replica_that_is_silent() -> None:
-    membership, truncation = Membership(1, IN_MEMORY), Truncation(1, IN_MEMORY)
+    membership, truncation = ViewPlanner(1, IN_MEMORY), Truncation(1, IN_MEMORY)
     membership.size = Size(3, 1)
     for index in range(3):
         membership.heard(acceptor(index), 10.0)
@@ -95,7 +95,7 @@ def test_replicas_change_even_if_the_acceptors_cannot() -> None:
 
 
 def test_an_acceptor_whose_connection_was_closed_does_not_count_as_alive() -> None:
-    membership, truncation = Membership(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
     membership.size = Size(4, 3)
     newcomer = acceptor(3)
     membership.set_acceptors((*map(acceptor, range(3)), newcomer))
@@ -110,7 +110,7 @@ def test_an_acceptor_whose_connection_was_closed_does_not_count_as_alive() -> No
 
 def test_every_resize_is_followed_by_a_new_view() -> None:
     """Even if the view has that size already: stop-signs that were proposed in it before are then void."""
-    membership, truncation = Membership(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
     for index in range(3):
         membership.heard(acceptor(index), 10.0)
     current = view(epoch=1, first_slot=20)

@@ -10,8 +10,8 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Role
-from tests.cluster import TICK_S, Cluster, Node
-from tests.rsm.log import calling
+from tests.machine.log import calling
+from tests.support.cluster import TICK_S, Cluster, Node
 
 
 def start(cluster: Cluster, index: int) -> Node:

@@ -14,13 +14,14 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import OutcomeUnknown, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles import node as nodes
+from concoord_ray.protocol.commands import Cancel
+from concoord_ray.protocol.messages import Leading
+from concoord_ray.roles import participant as nodes
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, Report
-from concoord_ray.roles.node import FailStop, Node
+from concoord_ray.roles.participant import FailStop, Participant
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
-from concoord_ray.rsm.command import Cancel, Leading
-from tests.roles.conftest import LEADER, NoDiscovery, Sent, boot
+from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
@@ -34,7 +35,7 @@ class Bug(Exception):
 
 
 class Fragile:
-    """Implements ``roles.node.NodeOwner``: fails in one of its steps."""
+    """Implements ``roles.participant.NodeOwner``: fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -72,7 +73,7 @@ class Fragile:
 def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
 
     async def scenario() -> None:
-        node = Node(boot(Role.REPLICA), HERE, NoDiscovery(), owner, tick_interval_s=0.01)
+        node = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner, tick_interval_s=0.01)
         if where == "tick":
             await node.start()
             await until(lambda: bool(owner.faults))
@@ -96,7 +97,7 @@ def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     nonsense = [b"", b"\xc1", b"\x91" * 200_000, report.replace(b"a host", b"a\xffhost")]
 
     async def scenario() -> None:
-        node = Node(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
+        node = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
         for payload in nonsense:
             node.link_received(PEER, [payload, encode(Leading())])
         await node.stop()

@@ -14,7 +14,7 @@ from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from tests.roles.conftest import NoDiscovery, boot
+from tests.support.roles import NoDiscovery, boot
 
 PATIENCE_S = 10.0
 

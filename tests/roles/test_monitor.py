@@ -8,14 +8,15 @@ import pytest
 
 from concoord_ray.objects import Lock, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Outcome, Quarantine, Refusal, Resize, encode_message
+from concoord_ray.protocol.messages import Busy, Reply
+from concoord_ray.protocol.results import Applied
 from concoord_ray.roles import metrics
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
-from concoord_ray.rsm.command import Busy, Outcome, Quarantine, Refusal, Reply, Resize, encode_message
-from concoord_ray.rsm.executor import Applied
-from tests.cluster import Cluster, Node
-from tests.roles.conftest import boot
-from tests.rsm.log import calling
+from tests.machine.log import calling
+from tests.support.cluster import Cluster, Node
+from tests.support.roles import boot
 
 
 class Monitored(Cluster):

@@ -11,14 +11,14 @@ import pytest
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles import node
+from concoord_ray.roles import participant
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport
-from concoord_ray.roles.node import Node
+from concoord_ray.roles.participant import Participant
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
-from tests.roles.conftest import boot
+from tests.support.roles import boot
 
 PLACE = HostInfo("127.0.0.1", "a node", 1)
 SILENT_AFTER_S = 0.3
@@ -30,9 +30,9 @@ PATIENCE_S = 20.0
 def impatient() -> Iterator[None]:
     """Shorten the intervals and timeouts."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(node, "_REPORT_INTERVAL_S", 0.02)
-        patched.setattr(node, "SILENT_AFTER_S", SILENT_AFTER_S)
-        patched.setattr(node, "_FORGET_AFTER_S", FORGET_AFTER_S)
+        patched.setattr(participant, "_REPORT_INTERVAL_S", 0.02)
+        patched.setattr(participant, "SILENT_AFTER_S", SILENT_AFTER_S)
+        patched.setattr(participant, "_FORGET_AFTER_S", FORGET_AFTER_S)
         patched.setattr(registry_module, "SILENT_AFTER_S", SILENT_AFTER_S)
         patched.setattr(registry_module, "_PUSH_INTERVAL_S", 0.04)
         patched.setattr(registry_module, "_ASK_INTERVAL_S", 0.2)
@@ -56,7 +56,7 @@ class Ray:
 
 
 class Idle:
-    """Implements ``roles.node.NodeOwner``: a member that does nothing."""
+    """Implements ``roles.participant.NodeOwner``: a member that does nothing."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
     def connected(self, member: Member) -> None: ...
@@ -167,7 +167,7 @@ def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
 
     async def test(ray: Ray) -> None:
         registry = await a_registry(ray)
-        replica = Node(boot(Role.REPLICA), PLACE, ray, Idle())
+        replica = Participant(boot(Role.REPLICA), PLACE, ray, Idle())
         await replica.start()
         gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
         await gateway.start()

@@ -15,12 +15,13 @@ from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.paxos.election import Standing
 from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import NOOP, Outcome
+from concoord_ray.protocol.messages import NotLeader, Reply
 from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import decode
-from concoord_ray.rsm.command import NOOP, NotLeader, Outcome, Reply
-from concoord_ray.rsm.service import Service
-from tests.roles.conftest import ENSEMBLE, NoDiscovery, boot
+from concoord_ray.serving.service import Service
+from tests.support.roles import ENSEMBLE, NoDiscovery, boot
 
 CLIENT = Member(Role.CLIENT, 0, 5)
 ACCEPTORS = tuple(Member(Role.ACCEPTOR, index, index + 10) for index in range(3))

@@ -10,19 +10,12 @@ import pytest
 
 from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
-from concoord_ray.roles.node import PeerSender
+from concoord_ray.protocol.commands import Entry, Outcome
+from concoord_ray.protocol.messages import Kept, Leading, Reply, Request, ServiceMessage
+from concoord_ray.roles.participant import PeerSender
 from concoord_ray.roles.replica import Replies
 from concoord_ray.roles.wire import decode
-from concoord_ray.rsm.command import (
-    Entry,
-    Kept,
-    Leading,
-    Outcome,
-    Reply,
-    Request,
-    ServiceMessage,
-)
-from tests.roles.conftest import LEADER, NoDiscovery, Sent, boot
+from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
 SLOW, QUICK = Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)
 LARGE = b"x" * (1 << 20)

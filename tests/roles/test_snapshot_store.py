@@ -12,11 +12,11 @@ import pytest
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles.node import FailStop
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.replica import SnapshotStore
-from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.transfer import Snapshot
-from tests.roles.conftest import boot
+from concoord_ray.serving.transfer import Snapshot
+from tests.support.roles import boot
 
 PATIENCE_S = 10.0
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from concoord_ray.disk.files import is_locked
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.rsm.executor import Executor
-from concoord_ray.storage.files import is_locked
-from tests.roles.conftest import boot
+from tests.support.roles import boot
 
 #: An address that no machine has.
 NOWHERE = HostInfo("203.0.113.1", "a node", 1)
@@ -79,7 +79,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
         replica = ReplicaRole(it, HERE, Begun())
         await replica.start()
         await until(lambda: replica.node.own_report().view is not None)
-        executor = Executor(it.ensemble)
+        executor = StateMachine(it.ensemble)
         executor.next_slot = 500
         with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
             await replica.seed(bytes(executor.snapshot()))
@@ -91,7 +91,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
 
 def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> None:
     it = boot(Role.REPLICA, storage=str(tmp_path))
-    executor = Executor(it.ensemble)
+    executor = StateMachine(it.ensemble)
     executor.next_slot = 500
 
     async def scenario() -> None:

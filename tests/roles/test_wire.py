@@ -6,9 +6,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray.config import Config
+from concoord_ray.protocol.commands import Entry, Outcome
+from concoord_ray.protocol.messages import Burst, Busy, Leading, Read, Reply, Request, ServiceMessage
 from concoord_ray.roles.wire import decode, encode, in_bursts
-from concoord_ray.rsm.command import Burst, Busy, Entry, Leading, Outcome, Read, Reply, Request, ServiceMessage
-from tests.roles.conftest import one_by_one
+from tests.support.roles import one_by_one
 
 LONG = st.just(2**62)
 DATA = st.sampled_from([b"", bytes(20), bytes(300), bytes(900)])

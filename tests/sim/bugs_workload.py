@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from concoord_ray.rsm.command import Resume
-from concoord_ray.rsm.methods import readonly
+from concoord_ray.protocol.commands import Resume
+from concoord_ray.runtime.methods import readonly
 from tests.sim.history import Raised
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts
 

@@ -17,9 +17,10 @@ from concoord_ray.client.calls import AWAITS_LOSS, Encoded, EncodedError, Pendin
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.protocol.commands import Call, CloseSession, Command, MethodFlag, Outcome, encode_plain
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.directory import Discovery
 from concoord_ray.roles.wire import Result
-from concoord_ray.rsm.command import Call, CloseSession, Command, MethodFlag, Outcome, Reply, encode_plain
 from tests.sim.members import Life, boot_of
 from tests.sim.process import Process
 

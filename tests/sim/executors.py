@@ -7,16 +7,17 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.protocol.jobs import ExecutorRequest, ExecutorResponse, Forked, Save
+from concoord_ray.protocol.marker import MARKER, Position
 from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.executor import Forked, Request, RequestHandler, Response, Save
-from concoord_ray.rsm.marker import MARKER, Position
 from tests.sim.process import Process
 
 _IDLE = Position(0, 0, 0, 0, "", False)
 
 
 class SimulatedExecutor:
-    """Stands for ``roles.process.ExecutorProcess``. A fork is the list of requests that led to the state."""
+    """Stands for ``roles.executor_link.ExecutorLink``. A fork is the list of requests that led to the state."""
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None
@@ -26,7 +27,7 @@ class SimulatedExecutor:
         self.is_open = True
         self._receiver = receiver
         self._process = Process.current
-        self._history: list[Request] = []
+        self._history: list[ExecutorRequest] = []
         self._handler: RequestHandler | None = None
         self._parent: SimulatedExecutor | None = None
         self._position = _IDLE
@@ -42,17 +43,17 @@ class SimulatedExecutor:
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
-    def send(self, request: Request) -> None:
+    def send(self, request: ExecutorRequest) -> None:
         if type(request) is not Save:
             self.stream([request])
             return
         assert self._parent is not None
-        responses: list[Response] = []
+        responses: list[ExecutorResponse] = []
         self._parent._own_handler().handle(request, responses.append)  # It has not moved since the fork.
         self._process.call_later(self._process.lag_s(), self._deliver, responses)
 
-    def stream(self, requests: Iterable[Request]) -> None:
-        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(list(requests)), type=list[Request])
+    def stream(self, requests: Iterable[ExecutorRequest]) -> None:
+        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(list(requests)), type=list[ExecutorRequest])
         self._process.call_later(self._process.lag_s(), self._handle, sent)
 
     def stop_here(self, *, hangs: bool) -> None:
@@ -82,11 +83,11 @@ class SimulatedExecutor:
             self._process.executor.is_watched = True
         return self._handler
 
-    def _handle(self, requests: list[Request]) -> None:
+    def _handle(self, requests: list[ExecutorRequest]) -> None:
         if not self.is_open:
             return
         handler = self._own_handler()
-        responses: list[Response] = []
+        responses: list[ExecutorResponse] = []
         self._history += requests
         SimulatedExecutor.running = self
         for request in requests:
@@ -97,7 +98,7 @@ class SimulatedExecutor:
         elif not self._hangs:
             self._deliver([None])
 
-    def _deliver(self, responses: Iterable[Response | None]) -> None:
+    def _deliver(self, responses: Iterable[ExecutorResponse | None]) -> None:
         for response in responses:
             if self.is_open:
                 self._receiver(self, response)

@@ -6,7 +6,7 @@ from collections import Counter as Tally
 from collections.abc import Mapping
 from itertools import pairwise
 
-from concoord_ray.rsm.inspection import Inspection
+from concoord_ray.protocol.reports import Inspection
 from tests.sim import models
 from tests.sim.history import Operation, Raised
 from tests.sim.invariants import Broken, Watch

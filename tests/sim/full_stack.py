@@ -20,8 +20,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import SessionExpired, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles import node
-from concoord_ray.rsm.command import Resize
+from concoord_ray.protocol.commands import Resize
+from concoord_ray.roles import participant
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
@@ -66,7 +66,7 @@ class FullStack(Cluster[Life]):
         self.threads: dict[str, list[Thread]] = {}
         self._client_lives = 0
         self._processes: list[Process] = []
-        self._simulated = simulated({**WATCHED, node.exit_broken: self._process_ends})
+        self._simulated = simulated({**WATCHED, participant.exit_broken: self._process_ends})
 
     # Starts of processes.
 
@@ -177,7 +177,7 @@ class FullStack(Cluster[Life]):
         return msgspec.structs.replace(self.scenario.config, storage=storage)
 
     def _process_ends(self, member: Member, error: BaseException) -> NoReturn:
-        """End a process that must not go on; in place of ``roles.node.exit_broken``."""
+        """End a process that must not go on; in place of ``roles.participant.exit_broken``."""
         process = Process.current
         if isinstance(error, StorageError) or "Ray has started another" in str(error):
             self.world.trace.log(process.host.name, f"{member} stops: {type(error).__name__}")

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from concoord_ray.paxos.membership import Membership
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
     BOTTOM,
     Accepted,
@@ -34,9 +35,9 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
-from concoord_ray.rsm.command import Outcome, Reply, Verdict
-from concoord_ray.rsm.executor import Executor
-from concoord_ray.rsm.wait_queue import Primitive
+from concoord_ray.protocol.commands import Outcome, Verdict
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.threadingobject import (
     DBarrier,
     DBoundedSemaphore,
@@ -47,7 +48,7 @@ from concoord_ray.threadingobject import (
     DRWLock,
     DSemaphore,
 )
-from tests.threadingobject.counted import CountedSemaphore
+from tests.objects.counted import CountedSemaphore
 
 #: Election timeouts for which a replica may make no progress.
 _STALLED_ELECTIONS = 10
@@ -563,7 +564,7 @@ class OnlySilentReplicasAreRemoved:
                 self._reached[peer.index] = message.applied_slot
                 self._stalled[peer.index] = 0
 
-    def sent(self, send: Send, membership: Membership, watch: Watch) -> None:
+    def sent(self, send: Send, membership: ViewPlanner, watch: Watch) -> None:
         """Record sent heartbeats, and check proposed views."""
         message = send.message
         if isinstance(message, Heartbeat):
@@ -576,7 +577,7 @@ class OnlySilentReplicasAreRemoved:
         ):  # Else another leader may have chosen it.
             self._check(following, membership, watch)
 
-    def _check(self, following: View, membership: Membership, watch: Watch) -> None:
+    def _check(self, following: View, membership: ViewPlanner, watch: Watch) -> None:
         view = watch.epochs.view(following.epoch - 1)
         assert view is not None, "it is in that epoch"
         for index in set(view.replicas) - set(following.replicas):
@@ -590,7 +591,7 @@ class OnlySilentReplicasAreRemoved:
 class NoLostWakeups:
     """No call waits for something that is available, nor for a guard that holds; permits are conserved."""
 
-    def check(self, by: Member, executor: Executor) -> None:
+    def check(self, by: Member, executor: StateMachine) -> None:
         objects = executor._objects
         for record in objects._objects.values():
             if record.group.frozen is not None:

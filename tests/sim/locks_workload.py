@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
-from concoord_ray.rsm import codec
-from concoord_ray.rsm.command import Call
-from concoord_ray.rsm.methods import when
-from tests.rsm.log import Handle
+from concoord_ray.pickling import values
+from concoord_ray.protocol.commands import Call
+from concoord_ray.runtime.methods import when
+from tests.machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep
 
@@ -61,7 +61,7 @@ class LockScripts(Scripts):
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {}, {"timeout": 0.2}, {"blocking": False}))
         handles = [Handle(self._ids[other], "sim") for other in others]
-        acquire = Call(self._ids[first], "acquire_all", name, codec.encode_arguments((handles,), keywords))
+        acquire = Call(self._ids[first], "acquire_all", name, values.encode_arguments((handles,), keywords))
         wanted = tuple((lock, False) for lock in (first, *others))
         token = yield Ask(process, "locks", "acquire", wanted, acquire, **self._patience())
         if token is Lost.UNKNOWN:
@@ -76,7 +76,7 @@ class LockScripts(Scripts):
             return
         released: Any = Lost.UNKNOWN
         while released in (Lost.UNKNOWN, Lost.NEVER_RAN):
-            release = Call(self._ids[first], "release_all", name, codec.encode_arguments((handles, token), {}))
+            release = Call(self._ids[first], "release_all", name, values.encode_arguments((handles, token), {}))
             released = yield Ask(process, "locks", "release", (), release)
             yield Sleep(0.05)
 
@@ -84,7 +84,7 @@ class LockScripts(Scripts):
         """Acquire a lock with a linger time, and mostly end without releasing it. The next caller may succeed it."""
         process = self._new_process(name)
         who = {"name": self._rng.choice(("one", "another")), "linger": LINGER_S}
-        acquire = Call(self._ids["lingering"], "acquire_fenced", name, codec.encode_arguments((), who))
+        acquire = Call(self._ids["lingering"], "acquire_fenced", name, values.encode_arguments((), who))
         token = yield Ask(process, "lingering", "acquire", (), acquire, **self._patience())
         if token is Lost.UNKNOWN:
             yield EndSession()
@@ -101,7 +101,7 @@ class LockScripts(Scripts):
         owner = process.replace(
             " ", "-"
         )  # An owner may ask only once, and one whose call was cancelled may wait still.
-        acquire = Call(self._ids["rwlock"], f"acquire_{mode}", owner, codec.encode_arguments((), {}))
+        acquire = Call(self._ids["rwlock"], f"acquire_{mode}", owner, values.encode_arguments((), {}))
         wanted = (("rwlock", mode == "read"),)
         held = yield Ask(process, "rwlock", "acquire", wanted, acquire, **self._patience())
         if held is Lost.UNKNOWN:
@@ -116,7 +116,7 @@ class LockScripts(Scripts):
     def _latch(self, name: str) -> Script:
         op = self._rng.choice(("count_down", "wait", "try_set_count"))
         if op == "wait":
-            command = Call(self._ids["latch"], op, name, codec.encode_arguments((0.2,), {}))
+            command = Call(self._ids["latch"], op, name, values.encode_arguments((0.2,), {}))
             yield Ask(name, "latch", op, (), command)
         elif op == "count_down":
             yield self._call(name, "latch", op)
@@ -128,9 +128,9 @@ class LockScripts(Scripts):
         if self._rng.random() < 0.6:
             self._writes += 1
             item = f"{self._run_id}-{self._writes}"
-            put = Call(self._ids["store"], "put", name, codec.encode_arguments((item,), {}))
+            put = Call(self._ids["store"], "put", name, values.encode_arguments((item,), {}))
             yield Ask(name, "store", "put", (item,), put, timeout_s=0.5)
         else:
             n = self._rng.randint(1, CAPACITY)
-            take = Call(self._ids["store"], "take_many", name, codec.encode_arguments((n,), {}))
+            take = Call(self._ids["store"], "take_many", name, values.encode_arguments((n,), {}))
             yield Ask(name, "store", "take", (n,), take, timeout_s=0.5)

@@ -14,29 +14,29 @@ from typing import Any, Protocol
 
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
+from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Stored
+from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
 from concoord_ray.errors import StorageCorrupt, StorageError
+from concoord_ray.executor.handler import _fault_of as real_fault_of
+from concoord_ray.machine.quarantine import CannotExecute
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Boot, HostInfo
-from concoord_ray.roles.executor import _fault_of as real_fault_of
-from concoord_ray.roles.node import Node, PeerSender
-from concoord_ray.roles.process import ExecutorProcess
+from concoord_ray.roles.executor_link import ExecutorLink
+from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.rsm.codec import ChunkedBytes
-from concoord_ray.rsm.command import Command, Entry, Verdict, encode_message
-from concoord_ray.rsm.digest import Comparison
-from concoord_ray.rsm.executor import Executor
-from concoord_ray.rsm.quarantine import CannotExecute
-from concoord_ray.rsm.sessions import Answer, Session
-from concoord_ray.rsm.snapshot import SnapshotFailed
-from concoord_ray.rsm.snapshot import header as snapshot_header
-from concoord_ray.rsm.wait_queue import Primitive
-from concoord_ray.storage.durable import FILE_NAME, DurableStorage, Manifest, Stored
-from concoord_ray.storage.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.runtime.context import Primitive
+from concoord_ray.serving.divergence import Comparison
+from concoord_ray.store.sessions import Answer, Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
@@ -44,7 +44,7 @@ from tests.sim.process import Process
 from tests.sim.storage_faults import read_image, write_image
 
 
-class WatchedNode(Node):
+class WatchedNode(Participant):
     """Writes the trace."""
 
     def link_opened(self, member: Member) -> None:
@@ -227,7 +227,7 @@ class WatchedComparison(Comparison):
         return found
 
 
-class WatchedExecutor(Executor):
+class WatchedExecutor(StateMachine):
     """An executor that reports what it executes, grants and answers."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
@@ -285,15 +285,15 @@ def _fault_of(error: BaseException) -> Verdict:
 
 #: For ``process.simulated``.
 WATCHED: dict[Any, Any] = {
-    Node: WatchedNode,
+    Participant: WatchedNode,
     PeerSender: WatchedSender,
     Acceptor: WatchedAcceptor,
     DurableStorage: WatchedStorage,
     SnapshotFiles: WatchedSnapshots,
     Replica: WatchedReplica,
-    Executor: WatchedExecutor,
+    StateMachine: WatchedExecutor,
     Comparison: WatchedComparison,
-    ExecutorProcess: SimulatedExecutor,
+    ExecutorLink: SimulatedExecutor,
     real_fault_of: _fault_of,
 }
 

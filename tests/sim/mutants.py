@@ -20,11 +20,11 @@ import msgspec
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import Learner, Truncation
-from concoord_ray.paxos.membership import Membership, is_reached
+from concoord_ray.paxos.membership import ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
-from concoord_ray.roles import node
-from concoord_ray.rsm.transfer import SnapshotSchedule
+from concoord_ray.roles import participant
+from concoord_ray.serving.transfer import SnapshotSchedule
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
 from tests.sim.scenario import Kind
@@ -313,7 +313,7 @@ def _enters_when_proposed(original: Any) -> Any:
     return reconfigure
 
 
-def _no_change(self: Membership, view: View, *_: Any) -> Any:
+def _no_change(self: ViewPlanner, view: View, *_: Any) -> Any:
     return view.acceptors, view.replicas
 
 
@@ -379,7 +379,7 @@ VIEWS = (
     Mutant(
         "dead acceptors are never replaced",
         Kind.PROTOCOL,
-        replacing(Membership, "wanted", _no_change),
+        replacing(ViewPlanner, "wanted", _no_change),
         frozenset({"Liveness"}),
         20,
     ),
@@ -455,7 +455,7 @@ DISKS = (
     Mutant(
         "a full log does not bring the next snapshot forward",
         Kind.FULL,
-        lambda: patch("concoord_ray.rsm.transfer._PARTS_OF_FULL_LOG", 1e-9),
+        lambda: patch("concoord_ray.serving.transfer._PARTS_OF_FULL_LOG", 1e-9),
         frozenset({"Liveness"}),
         100,
     ),
@@ -506,14 +506,14 @@ LARGE_VALUES = (
     Mutant(
         "heartbeats queue behind large values",
         Kind.THIN,
-        lambda: patch.object(node, "URGENT", frozenset()),
+        lambda: patch.object(participant, "URGENT", frozenset()),
         frozenset({"Liveness"}),
         seeds=20,
     ),
     Mutant(
         "a message in flight is sent again",
         Kind.THIN,
-        replacing(node.PeerSender, "_may_send", lambda *_: True),
+        replacing(participant.PeerSender, "_may_send", lambda *_: True),
         frozenset({"Liveness"}),
         seeds=100,
     ),

@@ -33,7 +33,7 @@ from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
 from concoord_ray.roles import replica, supervisor
-from concoord_ray.rsm import transfer
+from concoord_ray.serving import transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch

@@ -13,11 +13,11 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.node import AWAY_TICKS, PeerSender
+from concoord_ray.protocol.commands import NOOP
+from concoord_ray.roles.participant import AWAY_TICKS, PeerSender
 from concoord_ray.roles.replica import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
-from concoord_ray.rsm.command import NOOP
-from concoord_ray.rsm.transfer import SnapshotSchedule, StateMessage
+from concoord_ray.serving.transfer import SnapshotSchedule, StateMessage
 from tests.sim.cluster import Cluster
 from tests.sim.disk import AcceptorDisk, Journal, Memory, ModelledDisk, Saved, SnapshotDisk
 from tests.sim.host import Host, HostState
@@ -31,7 +31,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class SimulatedPeerLinks:
-    """Implements ``roles.node.PeerLinks``. ``find`` returns the member that a message really reaches."""
+    """Implements ``roles.participant.PeerLinks``. ``find`` returns the member that a message really reaches."""
 
     def __init__(self, me: Member, network: Network, find: Callable[[Member], Member] = lambda member: member) -> None:
         self._me = me

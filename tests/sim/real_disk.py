@@ -1,4 +1,4 @@
-"""The disk of a simulated acceptor on real files: the production ``storage.durable``, with simulated time and damage.
+"""The disk of a simulated acceptor on real files: the production ``disk.durable``, with simulated time and damage.
 
 The storage is opened as the acceptor's role opens it. It is appended to as ``GroupCommit`` does, but by events instead
 of by a thread: the append itself is done when its simulated sync ends, or, if its process dies before that, at that
@@ -22,6 +22,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Watermark, read_watermark, set_aside
+from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import (
     Accepted,
@@ -35,8 +37,6 @@ from concoord_ray.paxos.messages import (
     Truncated,
     View,
 )
-from concoord_ray.storage.durable import FILE_NAME, DurableStorage, Watermark, read_watermark, set_aside
-from concoord_ray.storage.durable import WATERMARK_FILE as WATERMARK
 from tests.sim.disk import StoreProfile
 from tests.sim.host import Host
 from tests.sim.invariants import Broken, Watch

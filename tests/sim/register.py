@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.rsm.context import current
-from concoord_ray.rsm.methods import readonly
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.methods import readonly
 
 
 class Register:

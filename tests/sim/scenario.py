@@ -17,7 +17,7 @@ from concoord_ray.config import Config
 from tests.sim.disk import StoreProfile
 from tests.sim.faults import FaultKind, FaultProfile
 from tests.sim.network import Flavour, NetworkProfile
-from tests.tuning import TunedConfig
+from tests.support.tuning import TunedConfig
 
 #: In a plan of faults: the replica that leads when the fault strikes.
 LEADER = "the leader"

@@ -8,14 +8,20 @@ from unittest.mock import patch
 import msgspec
 
 from concoord_ray.errors import SessionExpired
-from concoord_ray.rsm.command import Call
-from concoord_ray.rsm.context import current, entered
-from concoord_ray.rsm.executor import Calls, Executor
-from concoord_ray.rsm.objects import ObjectTable
-from concoord_ray.rsm.service import Service
-from concoord_ray.rsm.sessions import EndedSessions, Intervals
-from concoord_ray.rsm.verdicts import Verdicts
-from concoord_ray.rsm.wait_queue import PARKED, Condition, GuardQueue, SeveralQueues, Waiter, WaitQueue
+from concoord_ray.machine.replies import Calls
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import locks
+from concoord_ray.objects.locks import Claim
+from concoord_ray.objects.semaphores import Hold, Holdings
+from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.intervals import Intervals
+from concoord_ray.runtime.context import Waiter, current, entered
+from concoord_ray.runtime.guards import GuardInputs, GuardQueue
+from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
+from concoord_ray.serving.service import Service
+from concoord_ray.serving.verdicts import Verdicts
+from concoord_ray.store.sessions import EndedSessions
+from concoord_ray.store.table import ObjectTable
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,
@@ -26,10 +32,7 @@ from concoord_ray.threadingobject import (
     DRLock,
     DRWLock,
     DSemaphore,
-    locks,
 )
-from concoord_ray.threadingobject.locks import Claim
-from concoord_ray.threadingobject.semaphores import Hold, Holdings
 from tests.sim.mutants import Mutant, replacing
 from tests.sim.scenario import Kind
 
@@ -96,21 +99,21 @@ STATE_MACHINE = (
     Mutant(
         "a read returns the time of the last command",
         Kind.FULL,
-        lambda: patch.object(Executor, "read", _reads_old_time(Executor.read)),
+        lambda: patch.object(StateMachine, "read", _reads_old_time(StateMachine.read)),
         frozenset({"NoStaleTime"}),
         5,
     ),
     Mutant(
         "a repeated command is executed again",
         Kind.FULL,
-        lambda: patch.object(Executor, "_apply_entry", _runs_again(Executor._apply_entry)),
+        lambda: patch.object(StateMachine, "_apply_entry", _runs_again(StateMachine._apply_entry)),
         frozenset({"ExactlyOnce"}),
         10,
     ),
     Mutant(
         "a waiter that timed out stays in the queue, and is granted later",
         Kind.FULL,
-        lambda: patch.multiple(Executor, _fire_timers=_leaves_timed_out_in_queue, waits=lambda self, waiter: True),
+        lambda: patch.multiple(StateMachine, _fire_timers=_leaves_timed_out_in_queue, waits=lambda self, waiter: True),
         frozenset({"GrantsOnlyToWaiters", "ExactlyOnce"}),
         100,
     ),
@@ -131,7 +134,7 @@ STATE_MACHINE = (
     Mutant(
         "the waiters of an ended session stay in their queues",
         Kind.THREADING,
-        lambda: patch.object(Executor, "_end", _ends_without_withdrawing(Executor._end)),
+        lambda: patch.object(StateMachine, "_end", _ends_without_withdrawing(StateMachine._end)),
         frozenset({"GrantsOnlyToWaiters", "ExactlyOnce", "KeyError"}),
         20,
     ),
@@ -145,7 +148,7 @@ STATE_MACHINE = (
     Mutant(
         "a timeout takes back a grant that was already answered",
         Kind.FULL,
-        lambda: patch.object(Executor, "_cancel", _takes_back_what_was_answered(Executor._cancel)),
+        lambda: patch.object(StateMachine, "_cancel", _takes_back_what_was_answered(StateMachine._cancel)),
         frozenset({"MutualExclusion", "Linearizable", "NothingIsLeftHeld"}),
         100,
     ),
@@ -168,14 +171,14 @@ STATE_MACHINE = (
     Mutant(
         "replicas give different fencing tokens",
         Kind.FULL,
-        lambda: patch.object(Executor, "next_token", _own_token),
+        lambda: patch.object(StateMachine, "next_token", _own_token),
         frozenset({"SameExecution", "ExactlyOnce"}),
         5,
     ),
     Mutant(
         "a fencing token is given twice",
         Kind.FULL,
-        lambda: patch.object(Executor, "next_token", _same_token),
+        lambda: patch.object(StateMachine, "next_token", _same_token),
         frozenset({"MutualExclusion", "Linearizable"}),
         10,
     ),
@@ -264,21 +267,21 @@ THREADING = (
         50,
     ),
     Mutant(
-        "Condition.wait does not release the lock",
+        "GuardInputs.wait does not release the lock",
         Kind.THREADING,
         replacing(DLock, "give_up", _keeps_the_lock),
         frozenset({"Liveness"}),
         20,
     ),
     Mutant(
-        "Condition.wait returns without the lock when it times out",
+        "GuardInputs.wait returns without the lock when it times out",
         Kind.THREADING,
         replacing(DCondition, "timed_out", _returns_without_the_lock),
         frozenset({"BehavesLikeThreading"}),
         20,
     ),
     Mutant(
-        "Condition.wait restores more lock levels than it released",
+        "GuardInputs.wait restores more lock levels than it released",
         Kind.THREADING,
         lambda: patch.object(DLock, "give_up", _restores_one_level(DLock.give_up)),
         frozenset({"Liveness"}),
@@ -322,7 +325,7 @@ THREADING = (
     Mutant(
         "an ended Ray task keeps its locks",
         Kind.THREADING,
-        lambda: patch.object(Executor, "_end_task", lambda self, session, task: None),
+        lambda: patch.object(StateMachine, "_end_task", lambda self, session, task: None),
         frozenset({"MutualExclusion", "Liveness", "NothingIsLeftHeld"}),
         20,
     ),
@@ -343,7 +346,7 @@ THREADING = (
     Mutant(
         "a guarded call stays in the wait queue after it has run",
         Kind.THREADING,
-        lambda: patch.object(Executor, "_resume", lambda self, waiter: Calls._own_context(self)),
+        lambda: patch.object(StateMachine, "_resume", lambda self, waiter: Calls._own_context(self)),
         frozenset({"Liveness", "KeyError", "ExactlyOnce", "Linearizable"}),
         50,
     ),
@@ -365,8 +368,8 @@ def _leaves_the_first(self: SeveralQueues, waiter: Waiter) -> None:
     self._queues[0].remove(waiter)
 
 
-def _for_any_arguments(self: GuardQueue, call: Call, *, sees_arguments: bool) -> Condition:
-    return Condition(call.method)
+def _for_any_arguments(self: GuardQueue, call: Call, *, sees_arguments: bool) -> GuardInputs:
+    return GuardInputs(call.method)
 
 
 def _forgets(*_: Any) -> None:

@@ -26,10 +26,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.storage import durable
-from concoord_ray.storage.durable import FILE_NAME, DurableStorage, log_of
-from concoord_ray.storage.durable import WATERMARK_FILE as WATERMARK
-from concoord_ray.storage.files import LOCK_NAME
+from concoord_ray.disk import durable
+from concoord_ray.disk.durable import FILE_NAME, DurableStorage, log_of
+from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.files import LOCK_NAME
 
 _connect = sqlite3.connect
 _fsync = os.fsync

@@ -1,6 +1,6 @@
 """Mistakes in the storage, and in its use by an acceptor, each made on purpose; see ``mutants``.
 
-A missing sync by SQLite cannot be found here, since all that it writes counts as durable: ``tests/storage`` checks its
+A missing sync by SQLite cannot be found here, since all that it writes counts as durable: ``tests/disk`` checks its
 settings.
 """
 
@@ -14,10 +14,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from concoord_ray.disk import durable
+from concoord_ray.disk.durable import Database, DurableStorage, Row, Totals, WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
-from concoord_ray.storage import durable
-from concoord_ray.storage.durable import Database, DurableStorage, Row, Totals, WatermarkRecord, read_watermark
 from tests.sim.mutants import Mutant, replacing
 from tests.sim.real_disk import RealDisk, RealJournal
 from tests.sim.scenario import Kind

@@ -9,10 +9,10 @@ import pytest
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import BOTTOM, P1b, Ping, Pong
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.rsm.command import Cancel, CancelResult, CloseSession
-from concoord_ray.rsm.sessions import EndedSessions, Session
+from concoord_ray.protocol.commands import Cancel, CancelResult, CloseSession
+from concoord_ray.store.sessions import EndedSessions, Session
+from tests.machine.log import Log, calling, refused, result
 from tests.paxos.pieces import CONFIG, NOOP, acceptor, replica, sent, view
-from tests.rsm.log import Log, calling, refused, result
 from tests.sim.run import run
 from tests.sim.scenario import Kind
 

@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from concoord_ray.disk.durable import FILE_NAME, DataIdentity, DurableStorage, Watermark
+from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
-from concoord_ray.storage.durable import FILE_NAME, DataIdentity, DurableStorage, Watermark
-from concoord_ray.storage.durable import WATERMARK_FILE as WATERMARK
+from tests.disk.pieces import HIGH, START, VIEW, accepted, opened, records
 from tests.sim.invariants import Broken
 from tests.sim.real_disk import ServedAsWritten, Written, new_directory
 from tests.sim.run import report, run, run_many, summarize
@@ -42,7 +43,6 @@ from tests.sim.storage_faults import (
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS
-from tests.storage.pieces import HIGH, START, VIEW, accepted, opened, records
 
 #: Least number of events in every CI run, per hundred seeds.
 SEEN = {

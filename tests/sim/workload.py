@@ -24,9 +24,9 @@ from concoord_ray.errors import (
     SessionExpired,
 )
 from concoord_ray.objects import Counter, Lock, Semaphore
-from concoord_ray.rsm import codec
-from concoord_ray.rsm.command import Call, Command, Create, Delete, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.rsm.methods import method_flags
+from concoord_ray.pickling import values
+from concoord_ray.protocol.commands import Call, Command, Create, Delete, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.runtime.methods import method_flags
 from tests.sim.clients import ClientProcess, SimulatedCall
 from tests.sim.clock import Scheduler
 from tests.sim.history import UNKNOWN, History, Operation, Raised
@@ -94,7 +94,7 @@ def _create(cls: type, name: str, get_if_exists: bool, *args: Any) -> Create:
     by_reference = pickle.dumps(cls)  # By value, cloudpickle gives a class another id in every process.
     return Create(
         name, get_if_exists, cls.__name__.encode(), cls.__name__, by_reference, method_flags(cls),
-        codec.encode_arguments(args, {}), "main",
+        values.encode_arguments(args, {}), "main",
     )  # fmt: skip
 
 
@@ -386,7 +386,7 @@ class Scripts:
     def _lock(self, name: str) -> Script:
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {"timeout": 0.2}, {"timeout": 1.0}, {"blocking": False}))
-        arguments = codec.encode_arguments((), keywords)
+        arguments = values.encode_arguments((), keywords)
         command = Call(self._ids["lock"], "acquire_fenced", name, arguments)
         token = yield Ask(process, "lock", "acquire", (), command, **self._patience())
         if token is Lost.UNKNOWN:
@@ -398,7 +398,7 @@ class Scripts:
     def _semaphore(self, name: str) -> Script:
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {"timeout": 0.2}, {"timeout": 1.0}, {"blocking": False}))
-        arguments = codec.encode_arguments((), keywords)
+        arguments = values.encode_arguments((), keywords)
         command = Call(self._ids["semaphore"], "acquire", name, arguments)
         granted = yield Ask(process, "semaphore", "acquire", (), command, **self._patience())
         if granted is Lost.UNKNOWN:
@@ -413,7 +413,7 @@ class Scripts:
             yield EndSession()
             return
         while True:
-            command = Call(self._ids[object_name], "release", name, codec.encode_arguments(args, {}))
+            command = Call(self._ids[object_name], "release", name, values.encode_arguments(args, {}))
             released = yield Ask(process, object_name, "release", (), command)
             if released is Lost.UNKNOWN and object_name == "semaphore":
                 yield EndSession()  # A second release could free the permit of another caller.
@@ -438,7 +438,7 @@ class Scripts:
                 yield Ask(name, place, "delete", (found,), Delete(found))
 
     def _call(self, name: str, what: str, op: str, *args: Any, of: str | None = None, readonly: bool = False) -> Ask:
-        command = Call(self._ids[of or what], op, name, codec.encode_arguments(args, {}))
+        command = Call(self._ids[of or what], op, name, values.encode_arguments(args, {}))
         return Ask(name, what, op, args, command, readonly)
 
     def _new_process(self, name: str) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_documents import README, ROOT, blocks
+from tests.package.test_documents import README, ROOT, blocks
 
 
 @pytest.mark.slow

@@ -1,0 +1,1 @@
+"""The functions, the decorator and the handles that users call. ``concoord_ray`` exports them."""

@@ -1,0 +1,561 @@
+"""Provide ``@replicated``, which makes a class usable for replicated objects, and leaves it an ordinary class;
+and ``upgrade``, which gives an existing object another class.
+
+``remote``, ``options`` and ``aio`` are set on the class itself, so its name keeps its meaning in Python, in its own
+methods and elsewhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``Money.ZERO``, ``Money | None``. Only
+``Money(5)`` is refused outside of replicated classes' methods, where it would create an ordinary object by mistake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from types import FrameType, FunctionType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    cast,
+    overload,
+)
+from weakref import WeakKeyDictionary, WeakSet
+
+import msgspec
+import ray
+
+from concoord_ray.api.determinism import Determinism, check
+from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, or_default
+from concoord_ray.api.handle import Handle, resolved, resolved_async
+from concoord_ray.api.porting import check_methods, check_options
+from concoord_ray.api.typed import Typed
+from concoord_ray.client.calls import GIVES_BACK, current_owner
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
+from concoord_ray.cluster.environment import differing_libraries
+from concoord_ray.cluster.lifelines import Lifeline
+from concoord_ray.cluster.settings import check_implicit_start
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.pickling.resolving import package_of
+from concoord_ray.pickling.values import encode, encode_arguments, encode_class
+from concoord_ray.pickling.versions import (
+    PYTHON,
+    OtherPython,
+    found_at,
+    goes_by_value,
+    pin,
+    read_again,
+    replicable,
+    version_of,
+)
+from concoord_ray.protocol.commands import (
+    OWN,
+    PLAIN_TYPES,
+    About,
+    Create,
+    HandleRef,
+    Keep,
+    Keeping,
+    Lookup,
+    ObjectInfo,
+    Upgrade,
+    encode_message,
+)
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
+from concoord_ray.runtime.signatures import method_help
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+P = ParamSpec("P")
+C = TypeVar("C", bound=type[Typed])
+#: The result of ``.remote()``: ``Handle[T]``, or the class itself if it is ``Typed``.
+H_co = TypeVar("H_co", covariant=True)
+
+_OURS = f"{__name__.partition('.')[0]}."
+
+_warned: WeakSet[type] = WeakSet()
+
+#: Maximum length of an argument's text.
+_LONGEST_TEXT = 80
+
+
+class Options(TypedDict, total=False):
+    """The options of ``@replicated(...)`` and ``.options(...)``.
+
+    Ray's other options are accepted if every object meets their purpose, as that of ``max_restarts``. The rest raise
+    ConfigurationError, which says what to write instead.
+    """
+
+    #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
+    #: exists until no process can reach it any more, as Ray's actors do.
+    name: str | None
+    #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
+    namespace: str | None
+    #: Use the object of that name if there is one. It stays as it is, with a warning if it is of another version of
+    #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
+    get_if_exists: bool
+    #: "detached" keeps even an object without a name until it is deleted.
+    lifetime: Literal["detached", "non_detached"] | None
+    #: The ensemble that has the object.
+    ensemble: str | None
+
+
+class ReplicatedClass(Generic[P, H_co]):
+    """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
+
+    def __init__(self, cls: type[Any], **options: Any) -> None:
+        check_options(cls.__name__, options, Options.__annotations__)
+        self._cls = cls
+        #: The options that were given.
+        self.chosen = options
+        name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
+        name_prefix(namespace)  # Checks it, even without a name.
+        self._name = None if name is None else full_name(name, namespace)
+        if lifetime not in (None, "detached") and (lifetime != "non_detached" or name is not None):
+            raise ConfigurationError(
+                f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
+                f"concoord.delete(handle)."
+            )
+
+    def __repr__(self) -> str:
+        return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Create an ordinary object, as a call of the class does: only in methods of replicated classes."""
+        return self._cls(*args, **kwargs)
+
+    @property
+    def __wrapped__(self) -> Any:
+        """Creates an ordinary local object when called, for unit tests: ``Counter.__wrapped__(3).increment()``."""
+        return LocalClass(self._cls)
+
+    def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
+        """Return the same class with other ``Options``, by Ray's convention."""
+        chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
+        if chosen.get("get_if_exists") and chosen.get("name") is None:
+            raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
+        return ReplicatedClass(self._cls, **chosen)
+
+    def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Create an object, and return its handle.
+
+        Raises what the constructor raised, and ``ObjectExists`` if the name is taken. Retried automatically when the
+        leader changes; the object is created once.
+        """
+        attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
+        given = resolved(args, kwargs)
+        creation = self._creation(*given)
+        _warn_of_libraries(attachment, self._cls)
+        info: ObjectInfo = attachment.client.call(creation)
+        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+
+    async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
+        attachment = attachment_to(or_default(self.chosen.get("ensemble")))
+        given = await resolved_async(args, kwargs)
+        creation = self._creation(*given)
+        if _compared.get(self._cls) != attachment.plan.run_id:
+            await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
+        info: ObjectInfo = await attachment.client.call_async(creation)
+        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+
+    def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, said: dict[str, str]) -> H_co:
+        _warn_of_edit(self._cls, creation, info)
+        _warn_of_other_arguments(info, said)
+        lifeline = None
+        if info.name is None and self.chosen.get("lifetime") == "detached":
+            attachment.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
+        elif info.name is None:
+            lifeline = Lifeline.of_creator(info.object_id, attachment.client)
+        return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
+
+    def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Create:
+        shipped = _shipped(self._cls)
+        return Create(
+            name=self._name,
+            get_if_exists=bool(self.chosen.get("get_if_exists")),
+            class_id=shipped.about.class_id,
+            class_name=self._cls.__name__,
+            cls=shipped.encoded,
+            methods=shipped.methods,
+            args=encode_arguments(args, kwargs),
+            owner=current_owner(),
+            origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
+            given=_argument_texts(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
+            about=shipped.about,
+        )
+
+
+class _Shipped(NamedTuple):
+    """A class, encoded to be sent to an ensemble."""
+
+    encoded: bytes
+    methods: dict[str, int]
+    about: About
+
+
+_last_shipped: WeakKeyDictionary[type, _Shipped] = WeakKeyDictionary()
+
+
+def _shipped(cls: type) -> _Shipped:
+    """Encode a class as it is now: new objects have its attributes as last changed."""
+    pin(cls.__module__)
+    encoded, last = encode_class(cls), _last_shipped.get(cls)
+    if last is None or last.encoded != encoded:
+        methods = method_flags(cls)
+        if goes_by_value(cls):
+            read_again(cls)
+            encoded = encode_class(cls)
+            class_id = version_of(cls).id
+        else:
+            class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
+        about = About(class_id)
+        if not cls.__module__.startswith(_OURS):
+            about = About(class_id, _place(cls), method_help(cls, methods), cls.__module__, _source(cls), PYTHON[1])
+        last = _last_shipped[cls] = _Shipped(encoded, methods, about)
+    return last
+
+
+def _source(cls: type) -> bytes:
+    """Return a digest of the text of a class and of the classes that it uses; empty if its own is unknown."""
+    uses = version_of(cls).uses if goes_by_value(cls) else ()
+    texts = [_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
+    return hashlib.blake2b("".join(texts).encode(errors="replace"), digest_size=16).digest() if texts[0] else b""
+
+
+def _text(cls: Any) -> str:
+    try:
+        return inspect.getsource(cls)
+    except (OSError, TypeError, SyntaxError):  # As in ``_place``; or its file has been edited.
+        return ""
+
+
+def _place(cls: type) -> str:
+    """Return where the source of a class is, for people; if that is unknown, where its first method is."""
+    try:
+        return f"{inspect.getsourcefile(cls)}:{inspect.findsource(cls)[1] + 1}"
+    except (OSError, TypeError):  # For example in a notebook or a Ray worker.
+        codes = [function.__code__ for member in vars(cls).values() for function in functions(member)]
+        return f"{codes[0].co_filename}:{codes[0].co_firstlineno}" if codes else ""
+
+
+# The attributes that the decorator sets on a class.
+
+
+class _Attribute(OnClass):
+    """One of the attributes ``remote``, ``options``, ``aio`` and ``__wrapped__`` of a decorated class."""
+
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
+        super().__init__(cls, name)
+        self._options = options
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        if instance is None and vars(owner).get(self.name) is self:
+            if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
+                raise AttributeError("inspect would take the class for a wrapper, and look at something else")
+            return getattr(ReplicatedClass[..., Handle[Any]](owner, **self._options), self.name)
+        return self.of_class(instance, owner)
+
+
+class _Constructor(OnClass):
+    """Refuses to create an ordinary object where a replicated one is meant. Not called when an object is unpickled."""
+
+    def __init__(self, cls: type) -> None:
+        super().__init__(cls, "__init__")
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        if instance is not None and vars(type(instance)).get("__init__") is self and not _may_construct(owner):
+            raise TypeError(
+                f"{owner.__name__} is replicated: create one with {owner.__name__}.remote(...). For an ordinary local "
+                f"object, as in a unit test, call {owner.__name__}.__wrapped__(...)."
+            )
+        init = self.of_class(instance, owner)
+        if isinstance(instance, owner) and static(owner.__mro__, "__init__")[0] is object:
+            has_new = static(owner.__mro__, "__new__")[0] is not object  # ``__new__`` has taken the arguments.
+            return (lambda *_, **__: None) if has_new else init
+        return init
+
+
+class LocalClass:
+    """The value of ``Counter.__wrapped__``: the class ``Counter``, but free to create ordinary objects anywhere."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Create an ordinary object."""
+        return self._cls(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__wrapped__":
+            raise AttributeError(name)
+        return getattr(self._cls, name)
+
+
+def _may_construct(cls: type) -> bool:
+    """Return whether the running code is a replicated class's method: on a replica, or of an ordinary object."""
+    if executing() is not None:
+        return True
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        names = frame.f_code.co_varnames
+        first: Any = frame.f_locals.get(names[0]) if names else None
+        kind: type = first if issubclass(type(first), type) else type(first)
+        if kind is LocalClass or _is_method(frame, cls) or (_is_replicated(kind) and _is_method(frame, kind)):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _is_replicated(cls: type) -> bool:
+    return any(isinstance(vars(base).get("__init__"), _Constructor) for base in cls.__mro__)
+
+
+def _is_method(frame: FrameType, cls: type) -> bool:
+    member = static(cls.__mro__, frame.f_code.co_name)[1]
+    return any(function.__code__ is frame.f_code for function in functions(member))
+
+
+# Warnings about objects that already exist.
+
+
+class EditedClassWarning(UserWarning):
+    """An existing object is of another version of its class, and keeps that version's methods until ``upgrade``."""
+
+
+def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
+    if info.about.class_id == creation.about.class_id or cls in _warned or cls.__module__.startswith(_OURS):
+        return
+    _warned.add(cls)
+    theirs, ours = (
+        f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
+        for about in (info.about, creation.about)
+    )
+    text = (
+        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} "
+        f"({theirs}) than the one here ({ours}). Its methods do what the other version says. To give it the code "
+        f"here, and keep its state: concoord.upgrade({info.name!r}, {cls.__name__})."
+    )
+    _warn(text, EditedClassWarning)
+
+
+def _warn(text: str, category: type[Warning]) -> None:
+    """Warn with the line outside of this module that made the call."""
+    frame, depth = sys._getframe(1), 2
+    while frame.f_back is not None and frame.f_globals.get("__name__") == __name__:
+        frame, depth = frame.f_back, depth + 1
+    warnings.warn(text, category, stacklevel=depth)
+
+
+class LibraryMismatch(UserWarning):
+    """A replicated class uses a library that the members lack, or have in another version than this process."""
+
+
+#: The run whose libraries were last compared with those of each class.
+_compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
+    plan = attachment.plan
+    if _compared.get(cls) != plan.run_id and not is_forked() and (found := differing_libraries(plan, cls)):
+        text = (
+            f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
+            f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."
+        )
+        _warn(text, LibraryMismatch)
+    _compared[cls] = plan.run_id
+
+
+class ArgumentsIgnored(UserWarning):
+    """``get_if_exists=True`` found an object that was created with other arguments; it stays as it is."""
+
+
+def _argument_texts(
+    cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults: bool = False
+) -> dict[str, str]:
+    """Return constructor arguments as text, by name: only those whose texts are equal if they are, such as numbers."""
+    try:
+        bound = inspect.signature(cls).bind(*args, **kwargs)
+    except (TypeError, ValueError):  # They do not fit, and the constructor will say so; or there is no signature.
+        return {}
+    if defaults:
+        bound.apply_defaults()
+    said = {}
+    for name, value in bound.arguments.items():
+        if type(value) in PLAIN_TYPES or isinstance(value, Handle):
+            text = repr(value)
+            digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]
+            said[name] = text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}... (SHA-256 {digest}...)"
+    return said
+
+
+def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:
+    others = [name for name, text in said.items() if info.given.get(name, text) != text]
+    if others:
+        made = ", ".join(f"{name}={info.given[name]}" for name in others)
+        ignored = ", ".join(f"{name}={said[name]}" for name in others)
+        text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
+        _warn(text, ArgumentsIgnored)
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
+
+
+@overload
+def replicated(cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+
+@overload
+def replicated(cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
+
+
+@overload
+def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options]) -> _Decorator: ...
+
+
+def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
+    """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
+
+    The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
+    ordinary class, with these rules: its methods are deterministic (time and randomness come from ``concoord.now()``
+    and ``concoord.random()``), do no input or output, and its attributes, arguments and results can be pickled. Calls
+    are executed one at a time, in the same order on every replica.
+
+    A handle among the arguments reaches a method as the object itself, and a replicated object in a result, also
+    ``self``, reaches the caller as its handle. An object without a name lives as long as another one stores it.
+
+    A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
+    of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates one
+    anywhere.
+
+    Code that is certainly not deterministic is refused here (NotDeterministic), and code that may not be causes a
+    warning (NondeterminismWarning); see ``concoord_ray.api.determinism``. ``determinism="warn"`` only warns, and
+    ``determinism="ignore"`` does not check.
+    """
+
+    def decorate(decorated: Any) -> type:
+        if isinstance(decorated, ray.actor.ActorClass):
+            raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
+        if not isinstance(decorated, type):
+            raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
+        ReplicatedClass(decorated, **options)  # Checks them.
+        _check(decorated, determinism)
+        if executing() is None:  # Else a replica is importing it, for an object that uses it as a library.
+            pin(decorated.__module__)
+        for attribute, member in list(vars(decorated).items()):
+            if replicable(member) is not member:
+                setattr(decorated, attribute, replicable(member))
+        for attribute in ("remote", "options", "aio", "__wrapped__"):
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options))
+        decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
+        return decorated
+
+    return decorate if cls is None else decorate(cls)
+
+
+def _check(cls: type, determinism: Determinism) -> None:
+    methods = method_flags(cls)
+    check_names(cls, methods)
+    check_methods(cls, methods)
+    check(cls, methods, determinism)
+
+
+def upgrade(
+    name_or_handle: str | Handle[Any] | Typed,
+    cls: Any,
+    migrate: Callable[[Any], object] | None = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    ensemble: str | None = None,
+) -> Handle[Any]:
+    """Give an object a new class, as one command of the log, and return its handle.
+
+    State, identity, holders and waiters stay, and all handles reach the new code. ``migrate(obj)`` adapts the object's
+    attributes, and must be deterministic, like a method. If it raises, so does this call, and nothing has changed.
+    Stored values get the new versions of the classes that ``cls`` uses, of the others of its package that this
+    process has imported, and of ``classes``. A quarantine ends.
+
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If it has had the version
+    before, as when an old worker starts again, it keeps its later one, and EditedClassWarning says so. ``force=True``
+    upgrades and migrates in both cases, for example to roll back. ``ensemble`` is by default that of the decorator.
+    """
+    decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
+    chosen = {}
+    if isinstance(decorated, ReplicatedClass):
+        cls, chosen = decorated._cls, decorated.chosen
+    elif isinstance(cls, type):
+        _check(cls, "refuse")
+    classes = tuple(classes)
+    if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
+        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if isinstance(migrate, FunctionType):
+        pin(migrate.__module__ or "")
+        _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
+    others, (encoded, methods, about) = _by_id(classes), _shipped(cls)
+    pickled = b"" if migrate is None else encode(migrate)
+    command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)
+    info = _send_upgrade(handle, command)
+    handle.concoord_update(info)
+    if info.about.class_id != about.class_id:
+        text = (
+            f"{handle!r} has had this version of {cls.__name__} before, and keeps its later one (version "
+            f"{info.version}). To go back, upgrade with force=True."
+        )
+        _warn(text, EditedClassWarning)
+    return handle
+
+
+def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
+    return {shipped.about.class_id: shipped.encoded for shipped in map(_shipped, classes)}
+
+
+def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+    found = (found_at(*place.partition(":")[::2]) for place in places)
+    return _by_id(each for each in found if isinstance(each, type))
+
+
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
+    """Send an upgrade with this process's version of stored classes: of the same package, or of another Python."""
+    client, package = handle.concoord_attachment().client, package_of(command.about.module)
+    stored = client.call(Lookup("", command.object_id, stored_classes=True), readonly=True)
+    spares = _own_versions(place for place in stored if package_of(place) == package)
+    while True:
+        try:
+            info: ObjectInfo = client.call(msgspec.structs.replace(command, spares=spares))
+            return info
+        except OtherPython as error:
+            missing = _own_versions([error.place])
+            if missing.keys() <= spares.keys():
+                raise
+            spares.update(missing)
+
+
+def attach_or_init(ensemble: str) -> Attachment:
+    """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
+    found = find_attachment(ensemble)
+    if found is None and not ray.is_initialized():
+        ray.init()  # The cluster that this connects to may have the ensemble.
+        found = find_attachment(ensemble)
+    if found is None:
+        check_implicit_start(ensemble)
+        init(ensemble)
+        found = attachment_to(ensemble)
+    return found

@@ -1,0 +1,490 @@
+"""Check, when a class is decorated, for code that would make its replicas differ.
+
+Replicas execute the same methods in the same order and must reach the same state. A method that reads a clock breaks
+this, and it shows only later, on another machine, as a divergence. So ``check`` reads the bytecode of the methods, and
+of the user's functions that they use, and looks up in a table of rules what each name stands for.
+
+**Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, texts
+with addresses. **Possible errors are warned of** (``NondeterminismWarning``): the order of a set, ``print``, changes of
+globals.
+
+A false alarm is worse than a miss, since replicas compare their states as well (``pickling.digest``). So the check
+follows names (globals, imports, attributes of modules, classes and ``self``) and hardly any data. It does not read
+methods that are ``@readonly``, which run on one replica, or that run in the caller's process, nor installed packages
+other than the class's own.
+"""
+
+from __future__ import annotations
+
+import builtins
+import dis
+import functools
+import inspect
+import itertools
+import logging
+import os
+import re
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import CellType, CodeType, CoroutineType, FunctionType, ModuleType
+from typing import Any, Literal, NamedTuple
+
+from concoord_ray.errors import ConfigurationError, NotDeterministic
+from concoord_ray.pickling.versions import is_installed
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.methods import functions, guard_of, static
+
+logger = logging.getLogger(__name__)
+
+#: The treatment of findings: refuse certain errors and warn of the rest; warn of all; or do not check.
+Determinism = Literal["refuse", "warn", "ignore"]
+
+#: This package's own classes are checked by its tests, not in every process that imports them.
+_OURS = f"{__name__.partition('.')[0]}."
+_OUR_FILES = str(Path(__file__).resolve().parents[1])
+#: The most functions read for one class.
+_FUNCTIONS = 300
+
+#: Instructions that take values from the stack and put none there. Others replace what they take.
+_TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
+#: Modules that load what they contain when it is asked for. Of others this could take long.
+_LAZY = ("concoord_ray", "concurrent.futures", "numpy")
+#: Functions for which the order of their argument does not matter.
+_ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
+#: Functions that write texts for people.
+_WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
+
+
+class NondeterminismWarning(UserWarning):
+    """A replicated method may behave differently on each replica."""
+
+
+def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
+    """Check a class with these methods (``runtime.methods.method_flags``), and refuse it or warn.
+
+    Raises NotDeterministic, which names each place, and ConfigurationError for an unknown value of ``determinism``.
+    """
+    if determinism not in ("refuse", "warn", "ignore"):
+        raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
+    if determinism == "ignore" or str(cls.__module__).startswith(_OURS):
+        return
+    found = findings(cls, methods)
+    sure = [finding for finding in found if finding.rule.is_sure]
+    if sure and determinism == "refuse":
+        told = "\n".join(map(str, sure))
+        if all(finding.rule.can_run for finding in sure):
+            told += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
+        raise NotDeterministic(told)
+    for finding in found:
+        text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
+        warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))
+
+
+class Rule(NamedTuple):
+    """A reason why some code is wrong, and its substitute."""
+
+    why: str
+    instead: str
+    #: What breaks the rule: names, after the module or class that has them.
+    names: str = ""
+    #: Whether replicas certainly differ; otherwise it is only a warning.
+    is_sure: bool = True
+    #: Whether such code runs at all on a replica, so that ``determinism="warn"`` is a way out.
+    can_run: bool = True
+
+
+_LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
+
+# fmt: off
+#: ``*`` stands for all names in a module's ``__all__``. Calls of ``gmtime/0`` break the rule only if they have at most
+#: 0 arguments, and so those of ``fspath/-1`` never do. The first rule with a name counts.
+_RULES = (
+    Rule("reads the clock of its replica", "use concoord.now(), or pass the time as an argument", """
+        time: time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns thread_time
+        thread_time_ns clock_gettime clock_gettime_ns gmtime/0 asctime/0 strftime/1; datetime.datetime: now utcnow;
+        datetime.date: today"""),
+    Rule("depends on the time zone of its replica",
+         "use datetime.fromtimestamp(seconds, datetime.timezone.utc), time.gmtime and calendar.timegm", """
+        time: mktime localtime ctime; datetime.date: fromtimestamp; datetime.datetime: fromtimestamp/1"""),
+    Rule("draws different numbers on each replica", "use concoord.random(), or pass the value as an argument", """
+        random: Random/0 *; secrets: choice randbelow randbits token_bytes token_hex token_urlsafe; os: urandom;
+        numpy.random: choice default_rng/0 normal permutation rand randint randn random seed shuffle uniform
+        RandomState/0"""),
+    Rule("creates an id that differs between replicas",
+         "use uuid.UUID(int=concoord.random().getrandbits(128)), or pass it as an argument", """
+        uuid: uuid1 uuid4 uuid6 uuid7 getnode"""),
+    Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
+    Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
+    Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
+         "callers hold it between calls, give them a concoord.Lock.remote()",
+         "threading: Lock RLock; asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
+    *(Rule("uses a synchronization primitive of its own process",
+           f"give callers a concoord.{name}.remote(...) instead; or keep a plain {state}, "
+           f"and put @concoord.when(lambda self: {guard}) above the method that waits",
+           f"threading: {name}; asyncio: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
+      for names, state, guard in (("Semaphore BoundedSemaphore", "count", "self.free > 0"),
+                                  ("Event Condition Barrier", "attribute", "self.is_ready"),
+                                  ("Queue LifoQueue PriorityQueue", "list", "self.items")) for name in names.split()),
+    Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
+    Rule("asks where it runs, which differs between replicas", "pass the value as an argument", """
+        os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;
+        platform: node platform uname system machine release version python_version; getpass: getuser;
+        threading: get_ident get_native_id current_thread"""),
+    Rule("uses threads, processes or an event loop",
+         "start work in the caller, or by concoord.call_later(seconds, self.method)", """
+        threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
+        concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
+        queue: SimpleQueue"""),
+    Rule("does input or output", "do it in the caller, and pass the result as an argument", """
+        builtins: open input breakpoint; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
+        os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
+        pathlib.Path: cwd exists glob home is_dir is_file iterdir mkdir open read_bytes read_text rename resolve rglob
+        rmdir stat touch unlink write_bytes write_text; sqlite3: connect; urllib.request: urlopen urlretrieve;
+        socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
+        http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
+        httpx: get post put delete request Client"""),
+    Rule("calls Ray or the ensemble, and would do so on every replica", "do it in the caller", """
+        ray: get put wait remote kill cancel get_actor get_runtime_context init shutdown nodes cluster_resources;
+        ray.actor.ActorClass: remote;
+        concoord_ray.api.ensemble: get delete init inspect list_objects shutdown status"""),
+    Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
+         "builtins: id", is_sure=False),
+    Rule("takes a hash, which differs between replicas for strings, bytes and objects",
+         "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False),
+    Rule("writes once on every replica, and again when a replica catches up", "log or print in the caller", """
+        builtins: print; logging: debug info warning error exception critical log;
+        logging.Logger: debug info warning error exception critical log""", is_sure=False),
+)
+_SHOWN = Rule("shows an address, which differs between replicas",
+              "show a name or attributes, or give its class a __repr__")
+_AWAITS = Rule("awaits, and replicated methods have no event loop",
+               "await in the caller, or put @concoord.when(lambda self: ...) above the method", can_run=False)
+_REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
+_SHARED = Rule("changes what is not replicated", "keep it in an attribute of the object", is_sure=False)
+_ORDER = Rule("depends on the order of a set, which differs between replicas",
+              "use sorted(...), or a dict for a set", is_sure=False)
+# fmt: on
+
+
+@functools.lru_cache(maxsize=1)
+def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
+    """Return (rule, name, most arguments, object) by the id of each banned object of the ``_loaded`` modules."""
+    found: dict[int, tuple[Rule, str, float, Any]] = {}
+    for rule in _RULES:
+        for path, _, names in (part.strip().partition(": ") for part in rule.names.split(";")):
+            outer, _, last = path.rpartition(".")
+            owner = sys.modules.get(path) or vars(sys.modules.get(outer, builtins)).get(last)
+            for text in names.replace("*", " ".join(getattr(owner, "__all__", ()))).split():
+                name, _, most = text.partition("/")
+                obj = static(owner.__mro__, name)[1] if isinstance(owner, type) else getattr(owner, name, None)
+                is_error = isinstance(obj, type) and issubclass(obj, BaseException)
+                if obj is os.environ or (_is_code(obj) and not is_error):
+                    what = f"{path}.{name}()".removeprefix("builtins.")
+                    found.setdefault(id(obj), (rule, what, float(most or "inf"), obj))
+    return found
+
+
+def _is_code(obj: Any) -> bool:
+    """Return whether an object can be called, or is a method or property as its class holds it."""
+    return callable(obj) or hasattr(type(obj), "__get__")
+
+
+class Finding(NamedTuple):
+    """One place in the code that makes replicas differ, or may."""
+
+    #: Class.method.
+    method: str
+    file: str
+    line: int
+    #: Such as ``time.time()``.
+    what: str
+    rule: Rule
+
+    def __str__(self) -> str:
+        instead = self.rule.instead[0].upper() + self.rule.instead[1:]
+        return f"{self.method} {self.rule.why}: {self.what} at {self.file}:{self.line}. {instead}."
+
+
+def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
+    """Return the findings in a class: in its constructor, its guards, and the methods that go through the log."""
+    scan = _Scan(cls)
+    for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
+        try:
+            if not flags & MethodFlag.IN_CALLER:
+                scan.read_method(name, flags)
+        except Exception:  # Unusual code is passed over, and so is that of a Python which is not known yet.
+            logger.debug("%s could not be read", scan.method, exc_info=True)
+    return [each for each, attribute in scan.found.values() if attribute is None or scan.are_sets.get(attribute)]
+
+
+class _Scan:
+    """The findings in one class, from all functions that its methods use."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+        self._package = str(cls.__module__).partition(".")[0]
+        self._seen: set[CodeType] = set()
+        #: The scanned Class.method.
+        self.method = ""
+        #: The findings, each with the attribute that has to be a set for it to count.
+        self.found: dict[tuple[str, int, str], tuple[Finding, str | None]] = {}
+        #: Whether an attribute, such as ``Class.name``, was a set each time that a method set it.
+        self.are_sets: dict[str, bool] = {}
+
+    def read_method(self, name: str, flags: int) -> None:
+        """Read a method and its guard, unless it runs on one replica alone."""
+        self.method = f"{self._cls.__name__}.{name}"
+        member = static(self._cls.__mro__, name)[1]
+        if not flags & MethodFlag.READONLY:
+            if flags & MethodFlag.GUARDED:
+                self.read(guard_of(getattr(self._cls, name)).function, self._cls)
+            self.read(member, self._cls)
+
+    def note(self, file: str, line: int, what: str, rule: Rule, attribute: str | None = None) -> None:
+        """Add a finding. With an ``attribute``, it counts only if that is always a set."""
+        self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
+
+    def is_users(self, function: FunctionType) -> bool:
+        """Return whether to read a function: if it is not installed, or belongs to the package of the class."""
+        if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
+            return True
+        file = function.__code__.co_filename
+        return not (file.startswith(("<frozen", _OUR_FILES)) or is_installed(file))
+
+    def read(self, member: Any, cls: type | None) -> None:
+        """Read the user's functions in ``member``, which is an attribute of ``cls`` if that is known."""
+        for function in functions(member):
+            code = function.__code__
+            if code in self._seen or len(self._seen) >= _FUNCTIONS or not self.is_users(function):
+                continue
+            self._seen.add(code)
+            cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+            known = {name: _Value(name, cell.cell_contents) for name, cell in cells if cell != CellType()}
+            if cls is not None and code.co_argcount and not isinstance(member, staticmethod):
+                is_class = isinstance(member, classmethod)
+                known[code.co_varnames[0]] = _Value(cls.__name__, cls) if is_class else _Value(cls=cls)
+            _Function(self, code, function.__globals__, known).read()
+
+
+# Reading bytecode.
+
+
+class _Value(NamedTuple):
+    """The known part of a value: the object itself, or only its class, or only its name."""
+
+    #: The last name by which the code reached it.
+    name: str = ""
+    obj: Any = None
+    cls: type | None = None
+    attribute: str | None = None
+
+    @property
+    def kind(self) -> type | None:
+        return self.cls if self.obj is None else type(self.obj)
+
+    @property
+    def is_set(self) -> bool:
+        return self.kind is set or self.kind is frozenset
+
+
+_BLANK = _Value()
+
+
+def _steps(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions without their prefixes, and those that Python 3.13 joins one by one."""
+    prefix = None
+    for instruction in dis.get_instructions(code):
+        step, prefix = instruction._replace(offset=(prefix or instruction).offset), None  # Jumps go to the prefix.
+        if "FAST" in step.opname and isinstance(step.argval, tuple):
+            for op, name in zip(re.findall("LOAD_FAST|STORE_FAST", step.opname), step.argval, strict=True):
+                yield step._replace(opname=op, opcode=dis.opmap[op], argval=name)
+        elif step.opname in ("EXTENDED_ARG", "PRECALL", "KW_NAMES"):
+            prefix = step
+        else:
+            yield step
+
+
+def _effect(step: dis.Instruction, *, jump: bool = False) -> int:
+    """Return the change of the stack's height. That of CALL includes that of Python 3.11's PRECALL."""
+    return -(step.arg or 0) - 1 if step.opname == "CALL" else dis.stack_effect(step.opcode, step.arg, jump=jump)
+
+
+class _Function:
+    """Reads one function from the first instruction to the last, with a stack of what is known of the values.
+
+    At a call the stack holds the callee and its arguments, above those of the calls around it. An instruction without a
+    branch in ``_result`` only changes the height of the stack, by what ``dis`` says: so new ones do no harm.
+    """
+
+    def __init__(self, scan: _Scan, code: CodeType, names: Mapping[str, Any], known: dict[str, _Value]) -> None:
+        self._scan = scan
+        self._code = code
+        self._globals = names
+        self._steps = list(_steps(code))
+        self._at = 0
+        self._stores = Counter(step.argval for step in self._steps if step.opname in ("STORE_FAST", "STORE_DEREF"))
+        #: The known values of variables that are set once.
+        self._known = {name: value for name, value in known.items() if not self._stores[name]}
+        self._stores.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+        #: Exception handlers take values that no instruction has put there: hence the blanks, enough for all of them.
+        self._stack = [_BLANK] * (50 - sum(min(_effect(step), 0) for step in self._steps))
+
+    def read(self) -> None:
+        """Read the function, and then those that are defined in it."""
+        stack = self._stack
+        heights: dict[int, int] = {}
+        for at, step in enumerate(self._steps):
+            self._at = at
+            del stack[heights.get(step.offset, len(stack)) :]  # Another branch of the same expression.
+            if step.opcode in dis.hasjrel or step.opcode in dis.hasjabs:
+                heights.setdefault(step.argval, len(stack) + _effect(step, jump=True))
+            result, effect = self._result(step), _effect(step)
+            stack[len(stack) + min(effect, 0) :] = [result or _BLANK] * effect
+            if result or (effect < 0 and not step.opname.startswith(_TAKE_ONLY)):
+                stack[-1] = result or _BLANK
+        for inner in self._code.co_consts:
+            if isinstance(inner, CodeType):
+                outer = {name: self._known[name] for name in inner.co_freevars if name in self._known}
+                _Function(self._scan, inner, self._globals, outer).read()
+
+    def _note(self, what: str, rule: Rule, attribute: str | None = None) -> None:
+        code, offset = self._code, self._steps[self._at].offset
+        line = next((line for first, last, line in code.co_lines() if first <= offset < last), None)
+        self._scan.note(code.co_filename, line or code.co_firstlineno, what, rule, attribute)
+
+    def _result(self, step: dis.Instruction) -> _Value | None:
+        """Return what is known of the value that an instruction puts on the stack."""
+        op, name, stack = step.opname, step.argval, self._stack
+        top = stack[-1]
+        if op.startswith(("LOAD_FAST", "LOAD_DEREF")):
+            value = self._known.get(name, _BLANK)
+            return value if value.obj is None else self._use(name, value.obj)
+        if op in ("LOAD_GLOBAL", "LOAD_NAME"):
+            return self._use(name, self._globals.get(name, getattr(builtins, name, None)))
+        if op in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"):
+            return self._attribute(top, name)
+        if op.startswith("LOAD_SUPER"):
+            return self._attribute(_Value(obj=super), name)
+        if op == "IMPORT_NAME":
+            return _Value(name, sys.modules.get(name if top.obj else name.partition(".")[0]))
+        if op == "LOAD_CONST":
+            return _Value(obj=name)
+        if op.startswith("CALL") and "INTRINSIC" not in op:
+            return self._call(step)
+        if op in ("PUSH_NULL", "DUP_TOP", "COPY"):
+            return stack[-(step.arg or 1)]
+        if op == "BUILD_SET":
+            return _Value(cls=set)
+        if op.startswith(("BINARY", "INPLACE")):  # Of two sets it gives a set.
+            return stack[-2] if stack[-2].is_set or stack[-2].attribute else None
+        if op.startswith(("FORMAT", "CONVERT")):
+            self._show(stack[_effect(step) - 1])
+            return _Value(cls=str)
+        if op in ("SWAP", "ROT_TWO"):
+            other = -(step.arg or 2)
+            stack[-1], stack[other] = stack[other], top
+        elif op.startswith("ROT"):
+            stack[-4:] = [_BLANK] * 4
+        elif op == "GET_ITER" and self._is_loop():
+            self._order(top)
+        elif op in ("STORE_FAST", "STORE_DEREF") and self._stores[name] == 1:
+            self._known[name] = top
+        elif op == "GET_AWAITABLE" and top.cls is not CoroutineType:
+            self._note("await", _AWAITS)
+        elif op == "STORE_GLOBAL":
+            self._note(f"global {name}", _SHARED)
+        elif op == "STORE_ATTR" and top.obj is not None:
+            self._note(f"{top.name}.{name} = ...", _SHARED)
+        elif op == "STORE_ATTR" and top.cls is not None and stack[-2].attribute != f"{top.cls.__qualname__}.{name}":
+            attribute = f"{top.cls.__qualname__}.{name}"
+            self._scan.are_sets[attribute] = stack[-2].is_set and self._scan.are_sets.get(attribute, True)
+        return None
+
+    def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
+        """Read the function that a name stands for, since whatever gets it will call it."""
+        if obj is os.environ:
+            self._note("os.environ", _bans(len(sys.modules))[id(obj)][0])
+        elif _is_code(obj):
+            self._scan.read(obj, cls)
+        return _Value(name, obj)
+
+    def _attribute(self, of: _Value, name: str) -> _Value:
+        """Return what is known of an attribute, and read the code behind it."""
+        if isinstance(of.obj, ModuleType):
+            is_lazy = of.obj.__name__ in _LAZY
+            return self._use(name, getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name))
+        if name == "pop":
+            self._order(of)
+        cls = of.obj if isinstance(of.obj, type) else of.kind
+        if cls is None:
+            return _Value(name)
+        mro = cls.__mro__
+        if cls is super:
+            this, after = (self._known.get(each, _BLANK) for each in ((*self._code.co_varnames, "")[0], "__class__"))
+            cls = this.cls or object
+            mro = tuple(itertools.dropwhile(lambda base: base is not after.obj, cls.__mro__))[1:]
+        member, attribute = static(mro, name)[1], f"{cls.__qualname__}.{name}"
+        if _is_code(member) and attribute not in self._scan.are_sets:  # An object may have set it to something else.
+            value = self._use(name, member, cls)
+            if callable(member) or isinstance(member, classmethod):
+                return value
+        return _Value(name, attribute=None if isinstance(of.obj, type) else attribute)
+
+    def _call(self, step: dis.Instruction) -> _Value:
+        at = len(self._stack) + _effect(step)
+        if sys.version_info < (3, 11) and step.opname != "CALL_METHOD":
+            at -= 1
+        callee, arg = self._stack[at], (*self._stack[at + 1 :], _BLANK)[0]
+        obj = callee.obj
+        if ban := _bans(len(sys.modules)).get(id(obj)):
+            rule, what, most, _ = ban
+            if (99 if step.opname == "CALL_FUNCTION_EX" else step.arg or 0) <= most:
+                self._note(what, rule)
+        elif callee.name == "remote" and obj is None and callee.attribute in (None, "RemoteFunction.remote"):
+            self._note(".remote()", _REMOTE)
+        elif any(obj is each for each in (str, repr, ascii, format)):
+            self._show(arg)
+        elif any(obj is each for each in (list, tuple, iter, enumerate)):
+            self._order(arg)
+        elif obj is super:
+            return callee
+        if not isinstance(obj, type):  # A user's coroutine is read too, so its own awaits are found.
+            is_read = any(inspect.iscoroutinefunction(each) and self._scan.is_users(each) for each in functions(obj))
+            return _Value(cls=CoroutineType) if is_read else _BLANK
+        for name in ("__new__", "__init__"):
+            self._scan.read(static(obj.__mro__, name)[1], obj)
+        is_known = str(obj.__module__).partition(".")[0] in sys.stdlib_module_names
+        return _Value(cls=obj) if is_known or static(obj.__mro__, "__new__")[0] is object else _BLANK
+
+    def _is_loop(self) -> bool:
+        """Return whether the iterator just made is for a loop, or a comprehension whose result has an order."""
+        for step in self._steps[self._at + 1 :]:
+            if step.opname.startswith("CALL"):  # Up to Python 3.11 comprehensions are functions.
+                before = [each.argval.co_name for each in self._steps[: self._at] if inspect.iscode(each.argval)]
+                return before[-1:] in (["<listcomp>"], ["<dictcomp>"])
+            if step.opname in ("FOR_ITER", "BUILD_LIST", "BUILD_MAP", "BUILD_SET"):
+                return step.opname != "BUILD_SET"
+        return False
+
+    def _order(self, value: _Value) -> None:
+        """Check a value that is iterated over, unless the function sorts, or what comes of it has no order."""
+        is_inner = self._code.co_name in ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
+        is_sorted = not {"sort", "sorted"}.isdisjoint(self._code.co_names)
+        if (value.is_set or value.attribute) and not (is_inner or is_sorted or self._is_within(_ORDERLESS)):
+            self._note("items of a set one by one", _ORDER, value.attribute)
+
+    def _is_within(self, callees: frozenset[str]) -> bool:
+        """Return whether the value will be part of an argument of one of these functions."""
+        return any(each.name in callees for each in self._stack)
+
+    def _show(self, value: _Value) -> None:
+        """Check a value that becomes part of a text, unless that is for people."""
+        if self._is_within(_WRITERS):
+            return
+        self._order(value)
+        mro = () if value.kind is None else value.kind.__mro__
+        if mro and all(static(mro, name)[0] is object for name in ("__format__", "__str__", "__repr__")):
+            self._note(f"the repr of an instance of {mro[0].__qualname__}", _SHOWN)

@@ -1,0 +1,457 @@
+"""Start, inspect, resize and stop ensembles: the functions that users call.
+
+``init`` is idempotent, and several processes may call it at once: ``cluster.records`` decides the plan, actors are
+created only if they do not exist, and one put-if-absent decides the first view. So one ensemble comes of it, whichever
+process helps or dies half-way. If the start is given up meanwhile, each process stops what it has started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import re
+import secrets
+import time
+import uuid
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeVar, cast, get_origin, overload
+
+import ray
+
+from concoord_ray.api.handle import Handle
+from concoord_ray.api.typed import Typed
+from concoord_ray.cluster import environment, records
+from concoord_ray.cluster.attachment import ask, attachment_to, detach, is_forked
+from concoord_ray.cluster.members import (
+    EnsembleStatus,
+    await_answer,
+    await_nodes,
+    build,
+    destroy,
+    gather_status,
+    missing_nodes,
+    resize,
+)
+from concoord_ray.cluster.records import NameRecord, Plan, Run
+from concoord_ray.cluster.restart import find_data
+from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, variable_of, with_environment
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.commands import (
+    Delete,
+    DescribeObject,
+    DiscardCalls,
+    EndSession,
+    ListObjects,
+    ListUses,
+    Lookup,
+    ObjectInfo,
+    Resume,
+)
+from concoord_ray.protocol.reports import (
+    ObjectReport,
+    SessionUses,
+    Uses,
+    decode_report,
+    decode_session_uses,
+    decode_uses,
+)
+from concoord_ray.ray_private import is_worker
+from concoord_ray.runtime.methods import OnClass, method_flags
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_LOOK_AGAIN_S = 0.1
+#: Time without a leader before ``init`` says why it waits.
+_LEADERLESS_S = 10.0
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+
+
+class Ensemble:
+    """A running ensemble. It outlives this process, as long as Ray runs."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+
+    def __repr__(self) -> str:
+        return f"<concoord ensemble {self.name!r} {self._plan.ensemble}>"
+
+    @property
+    def name(self) -> str:
+        """The ensemble's name."""
+        return self._plan.name
+
+    @property
+    def id(self) -> str:
+        """The ensemble's id, which is never reused, not even by an ensemble of the same name."""
+        return self._plan.ensemble
+
+    @property
+    def config(self) -> Config:
+        """The ensemble's settings."""
+        return self._plan.config
+
+    def status(self) -> EnsembleStatus:
+        """See ``concoord.status``."""
+        return status(self.name)
+
+    def resize(
+        self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
+    ) -> EnsembleStatus:
+        """Change the number of acceptors and replicas, while calls go on; return when it is done.
+
+        A number that is not given keeps its last target, also that of an interrupted resize. The resize is a view
+        change: a majority of the old view agrees to the new one, and from then on only majorities of the new one count.
+        Actors of removed members are stopped.
+
+        Raises ConfigurationError if the numbers are impossible, or Ray cannot place the new members: then nothing has
+        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. Of
+        concurrent resizes the last one counts, and all wait for it. Safe to repeat.
+        """
+        return resize(self._plan, replicas, acceptors, timeout_s)
+
+    def shutdown(self) -> None:
+        """See ``concoord.shutdown``."""
+        shutdown(self.name)
+
+
+def init(
+    name: str | None = None,
+    *,
+    replicas: int | None = None,
+    acceptors: int | None = None,
+    registries: int | None = None,
+    storage: str | Path | None = None,
+    placement: str | None = None,
+    label_selector: Mapping[str, str] | None = None,
+    failure_domain: str | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+    session_ttl_s: float | None = None,
+    timeout_s: float = 120.0,
+    **settings: Any,
+) -> Ensemble:
+    """Start the ensemble called ``name``, or attach to it if it runs.
+
+    Wherever no ensemble is named, it is the one in ``CONCOORD_ENSEMBLE``, or else the one called "default".
+
+    A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
+    the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, in memory.
+
+    ``acceptors`` store the log, and any minority of them may die; ``replicas`` execute calls, and all but one may die.
+    ``registries`` keep the directory of members. A process that is silent for ``session_ttl_s`` loses what it holds.
+
+    ``storage`` is a directory on the disk of every node. With it, everything is on disk before it is acknowledged.
+    After all actors, or all of Ray, have stopped, the same call starts the ensemble again as it was, on the nodes that
+    have its data; it waits for as many of them as are necessary. Start Ray on all nodes first: if no node with data is
+    up, nothing shows that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's
+    directory: an acceptor that has forgotten a promise can undo decisions. Rename the directory instead, as in
+    ``acceptor-0.bad``, and a view change adds a new acceptor.
+    Without ``storage``, a majority of the acceptors and one replica must stay alive.
+
+    Members are kept apart as nodes come and go. With ``placement="SPREAD"`` they share nodes while there are too few;
+    with ``STRICT_SPREAD`` they never do. ``label_selector`` chooses nodes, in Ray's syntax; of these, nodes that are
+    not spot and have no GPUs are preferred. ``failure_domain`` is a label, such as the zone, to spread them over too.
+    Members have the cluster's environment and ``runtime_env``, not the ``runtime_env`` of the calling job.
+
+    ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the logs of all
+    members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
+
+    Raises ConfigurationError if the settings cannot work or contradict the existing ensemble, or if within
+    ``timeout_s`` the members cannot be placed, too few of the nodes with data are up, or a recovery has not ended. Safe
+    to repeat, from any process.
+    """
+    settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
+    settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
+    return start_or_attach(
+        or_default(name), {**settings, "storage": storage, "runtime_env": runtime_env}, {}, timeout_s
+    )
+
+
+def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
+    """See ``init``. The ``defaults`` are for a new ensemble, and may differ from an existing one."""
+    given = with_environment(settings)
+    config = config_of(**{**defaults, **given})
+    check_name(name)
+    if not ray.is_initialized():
+        ray.init()
+    until_s = time.monotonic() + timeout_s
+    plan = _start(name, config, given, until_s)
+    _await_leader(plan, until_s)
+    return Ensemble(plan)
+
+
+def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan:
+    """Return the plan of the ensemble, once all of its actors run."""
+    plan, is_ours = _find_or_propose(name, config, given, until_s)
+    if records.is_running(plan):
+        environment.reconciler_of(plan, until_s)
+    else:
+        try:
+            build(plan, until_s)
+        except BaseException:
+            if is_ours and records.give_up(plan):  # False if another process has completed the start.
+                destroy(plan)
+            raise
+    return plan
+
+
+def _await_leader(plan: Plan, until_s: float) -> None:
+    """Wait until the ensemble answers, also if this process has a session already. Log why, if that takes long."""
+    client, told = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
+    while True:
+        left_s = until_s - time.monotonic()
+        patience_s = min(_LEADERLESS_S, max(1.0, left_s))
+        try:
+            client.wait_until_open(patience_s)
+            await_answer(client, patience_s)
+        except QuorumLost as error:
+            if left_s <= _LEADERLESS_S:
+                raise
+            if str(error) != told:
+                told = str(error)
+                logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), told)
+            time.sleep(_LOOK_AGAIN_S)
+        else:
+            return
+
+
+def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
+    """Return the plan that holds the name, and whether it was proposed here, from data if there are any."""
+    size = Size(config.acceptors, config.replicas)
+    while True:
+        held = _await_end(name, until_s)
+        if held.run is not None:
+            check_agreement(held.run, given)
+            return held.run.plan, False
+        lacks_nodes = missing_nodes(config, size)
+        run = find_data(config.storage, name, until_s) if config.storage else None
+        if run is not None:
+            run = for_restart(run, given)
+        elif lacks_nodes:  # The nodes that are still to come may have data.
+            await_nodes(name, config, size, until_s)
+            continue
+        else:
+            run = Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
+        if records.propose(run, held):  # Otherwise another process was faster, and the data may have changed since.
+            return run.plan, True
+
+
+def _await_end(name: str, until_s: float) -> NameRecord:
+    """Return what holds the name, after waiting while it is being stopped."""
+    while (held := records.find_holder(name)).is_ending:
+        if time.monotonic() > until_s:
+            rescued = None if held.plan is None else held.plan.rescued
+            if rescued is not None:
+                raise ConfigurationError(
+                    f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
+                    f"{rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
+                    f"concoord.shutdown({name!r}), if that state is not needed."
+                )
+            raise ConfigurationError(
+                f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
+                f"concoord.shutdown({name!r}) again."
+            )
+        time.sleep(_LOOK_AGAIN_S)
+    return held
+
+
+def shutdown(name: str | None = None) -> None:
+    """Stop the ensemble. No effect if there is none.
+
+    Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` starts it again from them. To
+    remove them, delete the directory ``<storage>/<name>`` on every node.
+    """
+    if not ray.is_initialized():
+        return
+    name = or_default(name)
+    detach(name)
+    plan = records.find_plan(name)
+    if plan is None:
+        return
+    destroy(plan)
+    if plan.rescued is not None:
+        text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
+        logger.warning(text, name, plan.rescued)
+
+
+def status(name: str | None = None) -> EnsembleStatus:
+    """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
+    name = or_default(name)
+    plan = records.find_plan(name) if ray.is_initialized() else None
+    if plan is None:
+        attachment_to(name)  # Raises an error that says why there is none.
+        raise ConfigurationError(f"There is no ensemble called {name!r}.")
+    return gather_status(plan)
+
+
+@overload
+def get(name: str, *, namespace: str | None = None, ensemble: str | None = None) -> Handle[Any]: ...
+
+
+@overload
+def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str | None = None) -> T: ...
+
+
+def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
+    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
+
+    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to those of its
+    decorator. Raises TypeError if the object is of another class, and lacks methods of this one.
+    """
+    cls = get_origin(cls) or cls
+    if cls is not None and not isinstance(cls, type):
+        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
+    of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
+    name = full_name(name, namespace or of_class.get("namespace"))
+    attachment, info = ask(or_default(ensemble or of_class.get("ensemble")), Lookup(name))
+    if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
+        raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
+    return Handle(attachment.plan.name, attachment.plan.ensemble, info)
+
+
+def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
+    """Return the handle of an object that is given by name or handle."""
+    return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
+
+
+def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
+    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry."""
+    found: list[ObjectInfo] = ask(or_default(ensemble), ListObjects())[1]
+    prefix = name_prefix(namespace)
+    return [info.name.removeprefix(prefix) for info in found if info.name and info.name.startswith(prefix)]
+
+
+def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
+    """Return who holds what in the ensemble, since when, and who waits for it: one cheap read over all objects.
+
+    Objects with the most waiting calls come first. ``limit`` bounds the objects, and the holders and waiters of each;
+    the total numbers are always included. Linearizable, safe to retry.
+    """
+    return decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
+
+
+def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
+    """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
+    return decode_session_uses(ask(or_default(ensemble), ListUses(_positive(limit), _positive(session)))[1])
+
+
+def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
+    """Return a report on one object: its class, methods, repr and size, who holds it and who waits in it.
+
+    Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if there is none.
+    Linearizable, safe to retry.
+    """
+    return decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
+
+
+def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
+    """End a session, given by its number in ``ps``, as if its process had died; return what it held and waited for.
+
+    What it held is released at once, and granted to those who wait. The process itself goes on: its waiting calls, or
+    else its next one, fail with SessionExpired, and the call after that opens a new session. Until then only a fencing
+    token keeps it from writing as if it still held a lock. Raises ConfigurationError if there is no such session.
+    """
+    return decode_session_uses(
+        ask(or_default(ensemble), EndSession(_positive(session), _positive(limit)), readonly=False)[1]
+    )
+
+
+def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
+    """Return a context manager within which this process keeps what it holds, though it is silent for ``seconds``.
+
+    Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
+    is lost meanwhile, others wait that long. Of overlapping blocks the longest counts; none shortens ``session_ttl_s``.
+    """
+    if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
+        raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
+    return attachment_to(or_default(ensemble)).client.lease(seconds)
+
+
+def _positive(number: Any) -> int:
+    if not isinstance(number, int) or not 0 < number < 1 << 63:
+        raise ConfigurationError(f"{number!r}: give a whole number above zero.")
+    return number
+
+
+def delete(target: str | Handle[Any] | Typed, *, namespace: str | None = None, ensemble: str | None = None) -> None:
+    """Delete an object, given by name or handle. Waiting and later calls to it fail with NoSuchObject.
+
+    Raises NoSuchObject if there is none.
+    """
+    handle = handle_of(target, ensemble, namespace)
+    handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1]))
+
+
+def resume(
+    target: str | Handle[Any] | Typed, *, discard_calls: bool = False, ensemble: str | None = None
+) -> Handle[Any]:
+    """End the quarantine of an object, given by name or handle, and of those that share state with it.
+
+    It continues with the same code from its last good state: the one before the call at fault, or, after a divergence,
+    the leader's. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
+
+    If the fault was found while the log was replayed, the answered calls from there on were kept, and are executed
+    first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+
+    Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
+    """
+    handle = handle_of(target, ensemble)
+    client, object_id = handle.concoord_attachment().client, handle.concoord_reference()[1]
+    if discard_calls and (count := client.call(DiscardCalls(object_id))):
+        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
+    client.call(Resume(object_id))
+    return handle
+
+
+def or_default(name: str | None = None) -> str:
+    """Return the name of an ensemble; for None, of the default one."""
+    if name is not None:
+        return name
+    of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
+    return of_job or os.environ.get(variable_of("ensemble")) or "default"
+
+
+def _find_job_default() -> str | None:
+    """Return the default that the pytest fixtures have given this job. It changes from test to test."""
+    return records.find_job_default(ray.get_runtime_context().get_job_id())
+
+
+@functools.cache
+def _may_be_in_test() -> bool:
+    return "PYTEST_VERSION" in os.environ or _find_job_default() is not None
+
+
+def name_prefix(namespace: Any) -> str:
+    """Return what the full names of a namespace's objects begin with. Raises ConfigurationError."""
+    if namespace is not None and (not isinstance(namespace, str) or not namespace or "/" in namespace):
+        raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
+    return "" if namespace is None else checked_object_name(f"{namespace}/")
+
+
+def full_name(name: Any, namespace: Any) -> str:
+    """Return the name by which the ensemble knows an object; a full name stays as it is. Raises ConfigurationError."""
+    prefix = name_prefix(namespace)
+    return prefix + checked_object_name(name).removeprefix(prefix)
+
+
+def check_name(name: Any) -> None:
+    """Raise ConfigurationError unless ``name`` is a valid name for an ensemble."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise ConfigurationError(f"name={name!r}: use 1 to 64 letters, digits, dots, dashes and underscores.")
+
+
+def checked_object_name(name: Any) -> str:
+    """Return ``name``. Raises ConfigurationError if no object can have it."""
+    if not name or not isinstance(name, str):
+        raise ConfigurationError(f"name={name!r}: an object's name is a string with at least one character.")
+    try:
+        name.encode()
+    except UnicodeEncodeError as error:
+        raise ConfigurationError(f"name={name!r}: this string cannot be encoded as UTF-8: {error}.") from error
+    return name

@@ -1,0 +1,470 @@
+"""Provide handles, which represent a replicated object in every process but the replicas.
+
+A method can be called in three ways, with the same meaning: ``h.m.remote(...)`` returns a Ray ``ObjectRef``;
+``h.m(...)`` blocks, over this process's own connection; ``await h.m.aio(...)`` does the same for asyncio. A handle is
+pickled as names and ids, and uses the connection of the process that it is unpickled in.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+from collections.abc import Container, Coroutine, Generator, Mapping
+from inspect import Signature
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
+
+import ray
+
+from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
+from concoord_ray.client import calls
+from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, checked_timeout
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner
+from concoord_ray.client.client import Client
+from concoord_ray.cluster import records
+from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment
+from concoord_ray.cluster.lifelines import Lifeline
+from concoord_ray.cluster.refs import start_for_ref
+from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.pickling.values import Placeholder, Reference, encode_arguments
+from concoord_ray.pickling.versions import pin
+from concoord_ray.protocol.commands import Call, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.runtime.methods import OPERATORS, no_method
+from concoord_ray.runtime.signatures import method_help, signature_of
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+T = TypeVar("T")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+#: A plain number: the & of an IntFlag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+
+#: The attributes of a handle itself.
+_OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"})
+
+
+class _Doc:
+    """The ``__doc__`` of a class, and a different one for each instance."""
+
+    def __init__(self, of_class: str | None) -> None:
+        self._of_class = of_class
+
+    def __get__(self, instance: Method[..., Any] | None, _: type) -> str | None:
+        return self._of_class if instance is None else instance.help().doc or None
+
+
+class Method(Generic[P, R]):
+    """One method of one object. Calling it blocks until the reply has arrived.
+
+    ``P`` and ``R`` are its parameters and result, known for shipped objects and with ``@method``. ``help`` and
+    ``inspect.signature`` describe the method of the object's class, also in processes without that class.
+    """
+
+    __slots__ = ("_flags", "_handle", "_is_readonly", "_name", "_object_id", "_owner", "_timeout_s")
+    __doc__ = _Doc(__doc__)
+
+    def __init__(
+        self,
+        handle: Handle[Any],
+        name: str,
+        flags: int,
+        timeout_s: float | None = None,
+        owner: str | None = None,
+    ) -> None:
+        self._handle = handle
+        self._object_id = handle.concoord_reference()[1]
+        self._name = name
+        self._flags = flags
+        self._is_readonly = flags & _READONLY != 0
+        self._timeout_s = timeout_s
+        #: The owner of its calls; None for the thread or task that makes the call.
+        self._owner = owner
+
+    def __repr__(self) -> str:
+        return f"<method {self._name} of {self._handle!r}>"
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        """Return this method. Only there so that ``help`` recognizes it as a method."""
+        return self
+
+    @property
+    def __name__(self) -> str:
+        return self._name
+
+    @property
+    def __signature__(self) -> Signature:
+        """The method's parameters without ``self``, for ``inspect.signature``."""
+        return signature_of(self.help())
+
+    def help(self) -> Help:
+        """Return the method's docstring and signature."""
+        return self._handle.concoord_help(self._name)
+
+    def __bool__(self) -> bool:
+        """Refuse: an attribute of a local object may be a method here, which would always be true."""
+        raise TypeError(f"{self!r} is a method: call it to get its value")
+
+    def options(self, *, timeout: float | None = None, **of_ray: Any) -> Method[P, R]:
+        """Return this method with a limit, in seconds, on the time to the reply. After it the call is cancelled.
+
+        When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
+        unless the method did something before it began to wait: ``Condition.wait`` has released its lock, and only its
+        own argument, ``wait(timeout=...)``, takes the lock again. If there is no confirmation within
+        ``cancel_timeout_s``, because there is no leader or a slow method delays it, OutcomeUnknown is raised: the
+        call may have been executed, or may still be.
+
+        With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a call that waits, and has no
+        effect on one that only takes long.
+
+        Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit. Ray's own
+        options are accepted, or refused with what to write instead (ConfigurationError).
+        """
+        if of_ray:
+            check_options(f"{self._name}.options()", of_ray, ("name", "timeout"))
+        return type(self)(self._handle, self._name, self._flags, checked_timeout(timeout), self._owner)
+
+    def bind(self, *_: Any, **__: Any) -> NoReturn:
+        """Refuse: the nodes of Ray's graphs are tasks and actors."""
+        raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
+
+    def of_caller(self) -> Method[P, R]:
+        """Return this method with the current thread or task as the owner of its calls, whichever makes them."""
+        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner())
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make the call, and wait for the result."""
+        if args or kwargs:
+            args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
+        client = self._handle.concoord_attachment().client
+        command = self._command(client, args, kwargs)
+        result: R = client.call(command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags)
+        return result
+
+    def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Make the call, and await the result, on any event loop.
+
+        The owner is the task that makes the call, even if another one awaits it, as in ``asyncio.wait_for``.
+        """
+        return self._aio(args, kwargs, self._owner or current_owner())
+
+    async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str) -> R:
+        if args or kwargs:
+            args, kwargs = await resolved_async(args, kwargs)
+        client = self._handle.concoord_attachment().client
+        window = client.windows[self._flags & PARKS]
+        if window.is_full and not self._flags & GIVES_BACK:
+            await window.turn()
+        command = self._command(client, args, kwargs, owner=owner)
+        result: R = await client.call_async(
+            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags
+        )
+        return result
+
+    @overload
+    def remote(self, *args: P.args, **kwargs: P.kwargs) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, first: Any, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
+
+    def remote(self, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]:
+        """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
+
+        Outside of an event loop it may wait for the reply, since a ref that is ready at once is cheaper: up to 3 ms, or
+        20 ms if the call acquires something.
+
+        A call that acquires something, as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef is
+        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. What is granted before Ray
+        has reported that remains the caller's, since it may have seen that the ref was ready. An ``await`` that is
+        cancelled keeps Ray's reference until the call has ended; so does a version of Ray that does not report lost
+        references. ``options(timeout=...)`` and ``asyncio.wait_for(handle.method.aio(...), ...)`` are exact.
+        """
+        values = list(dict.fromkeys(_refs(args, kwargs)))
+        if values:
+            args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(values)}, args, kwargs)
+        attachment = self._handle.concoord_attachment()
+        used: list[Any] = [self._handle]
+        command = self._command(attachment.client, args, kwargs, used)
+        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s)
+        return start_for_ref(attachment, call, values, used)
+
+    def _command(
+        self,
+        client: Client,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        used: list[Any] | None = None,
+        owner: str | None = None,
+    ) -> Call:
+        """Return the command for the log; add the handles among its arguments to ``used``.
+
+        ``owner`` is the owner of the call if the present thread or task is not.
+        """
+        owner = owner or self._owner or current_owner()
+        if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
+            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
+        return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
+
+
+class _GivingBack(Method[P, R]):
+    """A method that releases something: if its caller is interrupted, the call is made all the same."""
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        call: PendingCall | None = None
+        try:
+            positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
+            client = self._handle.concoord_attachment().client
+            call = PendingCall(self._command(client, positional, keywords), False, self._flags, self._timeout_s)
+            client.run(call)
+            result: R = call.result()
+            return result
+        except BaseException:
+            if call is None or call.ending is None:
+                self._make_surely(call, args, kwargs)
+            raise
+
+    def _make_surely(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Make the call in the background after an interrupt of its caller."""
+        with contextlib.suppress(Exception):  # If it was no interrupt, the caller gets the first error.
+            client = self._handle.concoord_attachment().client
+            if call is None and not _refs(args, kwargs):
+                call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
+            if call is not None:
+                client.cancel(call)
+
+
+class _Iter(Method[..., Any]):
+    """``__iter__``, whose result is None if the object is an iterator, and has returned itself."""
+
+    __slots__ = ()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().__call__(*args, **kwargs)
+        return self._handle if result is None else result
+
+
+def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
+    kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
+    return kind(handle, name, flags)
+
+
+class Handle(ObjectManager, Reference, Generic[T]):
+    """A reference to a replicated object. Its attributes are the object's public methods.
+
+    ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
+    handle itself is always true.
+    """
+
+    if not TYPE_CHECKING:  # To type checkers the shipped classes are handles with constructors of their own.
+
+        def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
+            """Create a handle whose class has the object's operators."""
+            operators = _OPERATORS.intersection(info.methods)
+            return super().__new__(_with_operators(operators) if operators else cls)
+
+    def __init__(self, ensemble_name: str, ensemble: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> None:
+        self._ensemble_name = ensemble_name
+        self._ensemble = ensemble
+        self._info = info
+        #: None if the object exists until it is deleted, as every named one does.
+        self._lifeline = lifeline
+        pin(info.about.module)
+        super().__init__()
+
+    @property
+    def name(self) -> str | None:
+        """The object's name for ``concoord.get``, None if it has none."""
+        return self._info.name
+
+    def __repr__(self) -> str:
+        name = f"{self._info.name!r}" if self._info.name is not None else f"#{self._info.object_id}"
+        return f"<concoord handle {self._info.class_name} {name} in {self._ensemble_name!r}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Handle) and other.concoord_reference() == self.concoord_reference()
+
+    def __hash__(self) -> int:
+        return hash(self.concoord_reference())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        lifeline = None if self._lifeline is None else self._lifeline.passed_on(self.concoord_attachment)
+        return Handle, (self._ensemble_name, self._ensemble, self._info, lifeline)
+
+    def __copy__(self) -> Handle[T]:
+        return Handle(self._ensemble_name, self._ensemble, self._info, self._lifeline)
+
+    def __deepcopy__(self, _: object) -> Handle[T]:
+        return self.__copy__()
+
+    def __getattr__(self, name: str) -> Method[..., Any]:
+        if "_info" not in self.__dict__:
+            raise AttributeError(f"'handle' object has no public method {name!r}")
+        if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
+            try:
+                client = self.concoord_attachment().client
+                self.concoord_update(client.call(Lookup("", self._info.object_id), readonly=True))
+            except (ConfigurationError, NoSuchObject) as error:
+                raise no_method(self._info, name) from error
+        flags = self._info.methods.get(name)
+        if flags is None and name.startswith("_"):
+            instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
+            raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
+        if flags is None:
+            raise no_method(self._info, name)
+        handle = self.__copy__()  # A method that refers to this handle would make a cycle, which is collected late.
+        if flags & MethodFlag.TAKES:  # A caller interrupted while looking up ``release`` could not call it.
+            for other, others in self._info.methods.items():
+                if others & MethodFlag.GIVES_BACK:
+                    self.__dict__.setdefault(other, _method(handle, other, others))
+        made: Any = IN_CALLER[name](handle) if flags & MethodFlag.IN_CALLER else _method(handle, name, flags)
+        self.__dict__[name] = made
+        return cast("Method[..., Any]", made)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """Refuse: it would change this handle in this process, and not the object."""
+        if name not in _OWN:
+            raise AttributeError(
+                f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
+            )
+        super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *self._info.methods})
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        raise TypeError(f"{self!r} is a handle; await one of its calls: await handle.method.aio(...)")
+
+    # Used only by the package.
+
+    def concoord_reference(self) -> tuple[str, int]:
+        """See ``Reference``."""
+        return self._ensemble, self._info.object_id
+
+    def concoord_info(self) -> ObjectInfo:
+        """Return what this handle knows about its object."""
+        return self._info
+
+    def concoord_update(self, info: ObjectInfo) -> None:
+        """Take over the methods of a later version of the object."""
+        if info.version >= self._info.version and info != self._info:
+            before, self._info = self._info, info
+            for name in before.methods:
+                self.__dict__.pop(name, None)
+            object.__setattr__(self, "__class__", type(self.__copy__()))  # It has the operators.
+
+    def concoord_methods(self) -> Container[str]:
+        """See ``ObjectManager``."""
+        return self._info.methods
+
+    def concoord_caller(self) -> tuple[Client, MakeCall]:
+        """See ``ObjectManager``."""
+        client, owner = self.concoord_attachment().client, current_owner()
+
+        def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+            return Method(self, method, 0, owner=owner)._command(client, args, kwargs)
+
+        return client, make
+
+    def concoord_help(self, method: str) -> Help:
+        """Return the docstring and signature of a method."""
+        from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load them.
+
+        told = self._info.about.help.get(method)  # Empty for the package's own classes, which are available here.
+        return told or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
+
+    def concoord_attachment(self) -> Attachment:
+        """Return this process's attachment to the ensemble. Raises NoSuchObject if it was shut down."""
+        attachment = attachment_to(self._ensemble_name, self._ensemble)
+        if attachment.plan.ensemble != self._ensemble:
+            raise NoSuchObject(
+                f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "
+                f"another. Get the object again with concoord.get(...)."
+            )
+        if self._lifeline is not None:
+            self._lifeline.hold(attachment.client)
+        return attachment
+
+
+#: The names of known ensembles by id.
+_names: dict[str, str] = {}
+
+
+def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
+    """Return the handle of an object that a call has returned. This process keeps it from now on if it has no name."""
+    if ensemble not in _names:
+        _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
+    if ensemble not in _names and ray.is_initialized():
+        plans = map(records.find_plan, records.plan_names())
+        _names.update((plan.ensemble, plan.name) for plan in plans if plan is not None)
+    name = _names.get(ensemble, "")
+    if info.name is not None:
+        return Handle(name, ensemble, info)
+    lifeline = Lifeline(info.object_id, True)
+    known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
+    if known:
+        lifeline.hold(known[0], at_once=True)
+    elif name:  # Attaching asks Ray, which does not answer while it unpickles on an event loop.
+        threading.Thread(target=_keep, args=(lifeline, name, ensemble), daemon=True).start()
+    return Handle(name, ensemble, info, lifeline)
+
+
+calls.make_handle = received
+
+
+def _keep(lifeline: Lifeline, name: str, ensemble: str) -> None:
+    """Attach to the ensemble, unless it was shut down, and have this process keep an object of it."""
+    attachment = find_attachment(name, ensemble)
+    if attachment is not None and attachment.plan.ensemble == ensemble:
+        lifeline.hold(attachment.client, at_once=True)
+
+
+#: The context manager methods are in ``ObjectManager``.
+_OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
+
+
+@functools.cache
+def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
+    """Return a handle class with these operators, since Python looks them up on the class."""
+
+    def make(name: str) -> property:
+        return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
+
+    return type(Handle.__name__, (Handle,), {"__bool__": lambda _: True, **{name: make(name) for name in operators}})
+
+
+def resolved(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments with ObjectRefs replaced by their values. Waits for them."""
+    refs = _refs(args, kwargs)
+    return _filled(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
+
+
+async def resolved_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Do the same as ``resolved``, for asyncio."""
+    refs = _refs(args, kwargs)
+    return _filled({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
+
+
+def _refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[ray.ObjectRef[Any]]:
+    """Return the top-level arguments that are ObjectRefs."""
+    if not args and not kwargs:
+        return []
+    return [a for a in (*args, *kwargs.values()) if isinstance(a, ray.ObjectRef)]
+
+
+def _filled(
+    values: Mapping[ray.ObjectRef[Any], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+
+    def fill(argument: Any) -> Any:
+        return values[argument] if isinstance(argument, ray.ObjectRef) else argument
+
+    return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}

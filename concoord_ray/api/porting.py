@@ -1,0 +1,79 @@
+"""Accept what a class written as a Ray actor says, or refuse it with what to write instead.
+
+``docs/from-ray.md`` has the table.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.runtime.methods import static
+
+#: Options whose purpose every replicated object meets, whatever their values.
+_MET = frozenset(
+    """allow_out_of_order_execution concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
+    max_task_retries _labels""".split()  # noqa: SIM905
+)
+_NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Remove it; keep heavy work in a Ray actor"
+_NO_NODE = "an object is on every replica. Remove it; choose the replicas' nodes by concoord.init(label_selector=...)"
+#: Ray's other options, with why they cannot work and what does.
+_INSTEAD = {
+    **dict.fromkeys(("num_cpus", "num_gpus", "memory", "object_store_memory", "resources"), _NO_RESOURCES),
+    **dict.fromkeys(("accelerator_type", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
+    **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
+    **dict.fromkeys(("tensor_transport", "enable_tensor_transport"), "tensors are pickled into the log. Remove it"),
+    "runtime_env": "objects share the replicas' environment. Write concoord.init(runtime_env=...)",
+    "max_pending_calls": "the limit is for each process. Write concoord.init(max_calls_per_process=...)",
+    "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
+    "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
+}
+#: Values of those options that ask for nothing more than an object has.
+_DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
+_DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
+
+#: Attributes of Ray's handles, and what takes their place.
+HANDLE_ATTRIBUTES = {
+    "__ray_ready__": "An object is ready when its handle is returned: remove the call",
+    "__ray_terminate__": "Write concoord.delete(handle)",
+    "__ray_call__": "Give the class a method that does it",
+    "_actor_id": "Use handle.name, or the handle itself, which is hashable",
+}
+
+
+def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = ()) -> None:
+    """Raise ConfigurationError for options of Ray that cannot work here, and TypeError for unknown ones."""
+    refused = []
+    for name, value in options.items():
+        if name in _MET or name in own:
+            continue
+        if name not in _INSTEAD:
+            raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(own))}.")
+        if value and value != _DEFAULTS.get(name) and not (name == "num_cpus" and value <= 1):
+            refused.append(f"{where} cannot have {name}={value!r}: {_INSTEAD[name]}.")
+    if refused:
+        raise ConfigurationError("\n".join(refused))
+
+
+def check_methods(cls: type, methods: Iterable[str]) -> None:
+    """Raise ConfigurationError if a class has methods that only a Ray actor can have."""
+    if inspect.iscoroutinefunction(static(cls.__mro__, "__init__")[1]):
+        raise ConfigurationError(f"{cls.__name__}.__init__ cannot be async. Write def __init__(...).")
+    if hasattr(cls, "__ray_shutdown__"):
+        raise ConfigurationError(
+            f"{cls.__name__}.__ray_shutdown__ would never run. Rename it to close, and write: handle.close(); "
+            f"concoord.delete(handle)."
+        )
+    for name in methods:
+        member, where = static(cls.__mro__, name)[1], f"{cls.__name__}.{name}"
+        function = getattr(member, "__func__", member)
+        yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        if yields and name not in ("__iter__", "__reversed__"):
+            raise ConfigurationError(
+                f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "
+                f"handle.{name}(). For a stream use concoord.Queue. If only other methods call it, rename it _{name}."
+            )
+        marks = {each: getattr(function, f"__ray_{each}__", None) for each in ("num_returns", "retry_exceptions")}
+        check_options(f"@ray.method of {where}", marks)

@@ -1,0 +1,230 @@
+"""``concoord bundle``: write an archive that runs where nothing can be installed. Needs no cluster.
+
+A bundle is a wheel with all of its dependencies, except Python and, on the ensemble's side, Ray. It can be unpacked
+into a directory on ``PYTHONPATH``, or be an entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the
+same name as identical, so the name has a digest of the contents.
+
+The user's own classes are included with the modules that they import from the same directory, and with their proxies:
+existing ones, or else as ``concoord object`` would write them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import base64
+import contextlib
+import hashlib
+import itertools
+import re
+import sys
+import sysconfig
+import zipfile
+from collections.abc import Iterable, Iterator
+from importlib import metadata
+from importlib.util import resolve_name
+from pathlib import Path
+from typing import Any
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from concoord_ray.classic.proxy_writer import proxy_source
+from concoord_ray.classic.user_classes import ClassLocation, load, locate
+from concoord_ray.errors import ConfigurationError
+
+_OURS = __name__.partition(".")[0]
+_FOLDER = Path("dist")
+#: Packages that the client side imports. It uses Python's own event loop.
+_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typing_extensions")
+#: Files of a package that are never imported.
+_LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
+_LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
+#: The earliest time that a zip file can have. It is fixed, so that the same contents make the same file.
+_TIME = (1980, 1, 1, 0, 0, 0)
+
+_COMMAND = '''#!/usr/bin/env python3
+"""The ``concoord`` command of this directory. A Ray cluster that it starts imports what is here, too."""
+
+import os
+import sys
+
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (sys.path[0], os.environ.get("PYTHONPATH"))))
+
+from concoord_ray.cli import main
+
+sys.exit(main())
+'''
+
+
+def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = subparsers.add_parser(
+        "bundle",
+        help="write an archive that runs where nothing can be installed",
+        description=f"Write an archive into {_FOLDER}/, for the same version of Python and kind of machine: to unpack "
+        "on PYTHONPATH, or as an entry of py_modules in Ray's runtime_env.",
+    )
+    parser.add_argument(
+        "kind",
+        choices=("client", "server"),
+        help="client: what proxies need, without Ray. server: also this command, for where only Ray is installed",
+    )
+    parser.add_argument(
+        "objects",
+        nargs="*",
+        default=[],
+        metavar="MODULE.CLASS",
+        help="objects that go in, with their proxies and the modules that they import from beside them",
+    )
+    parser.set_defaults(run=run)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Write a bundle, and print how to use it."""
+    try:
+        archive = write_bundle(options.kind, _FOLDER, options.objects)
+    except OSError as error:
+        raise ConfigurationError(f"{error.filename} cannot be written or read: {error.strerror}.") from error
+    print(f"Wrote {archive} ({archive.stat().st_size / 1e6:.1f} MB).")
+    print(f"Unpack it with: python3 -m zipfile -e {archive.name} FOLDER. Then set PYTHONPATH=FOLDER.")
+    if options.kind == "server":
+        print("There 'python3 FOLDER/concoord' is the concoord command.")
+    return 0
+
+
+def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
+    """Write the archive for clients or for servers into a folder, replacing an earlier one. Return its path.
+
+    ``objects`` are the user's own classes, as "module.Class". Raises ConfigurationError if one is not found.
+    """
+    version = metadata.version(_OURS)
+    if "+" in version:
+        raise ConfigurationError("A bundle cannot create bundles: run this where concoord_ray is installed.")
+    distributions = needed_by(*_OF_CLIENTS)
+    if kind == "server":
+        distributions = needed_by(f"{_OURS}[dns]")
+        for name in (canonicalize_name(_OURS), *needed_by("ray")):
+            distributions.pop(name, None)
+    files = dict(_package_files())
+    licences: dict[str, bytes] = {}
+    for path, content in itertools.chain.from_iterable(map(_files_of, distributions.values())):
+        (licences if ".dist-info/" in path else files)[path] = content
+    for path, content in _files_of_objects(objects):
+        if files.setdefault(path, content) != content:
+            raise ConfigurationError(f"{path} would be in the bundle twice, with different contents: rename one.")
+    if kind == "server":
+        files["concoord"] = _COMMAND.encode()
+    digest = hashlib.sha256(b"".join(name.encode() + content for name, content in sorted(files.items()))).hexdigest()
+    version = f"{version}+{kind}.{digest[:8]}"
+    about = f"{_OURS}-{version}.dist-info"
+    for path, content in licences.items():
+        owner, _, rest = path.partition(".dist-info/")
+        files[f"{about}/licenses/{owner}/{rest.removeprefix('licenses/')}"] = content
+    tag = f"cp{sys.version_info.major}{sys.version_info.minor}"
+    tag = f"{tag}-{tag}-{re.sub(r'[-.]', '_', sysconfig.get_platform())}"
+    files[f"{about}/METADATA"] = f"Metadata-Version: 2.1\nName: {_OURS}\nVersion: {version}\n".encode()
+    files[f"{about}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: {_OURS}\nRoot-Is-Purelib: false\nTag: {tag}\n".encode()
+    files[f"{about}/RECORD"] = _record(files, f"{about}/RECORD")
+    folder.mkdir(parents=True, exist_ok=True)
+    for earlier in folder.glob(f"{_OURS}-*+{kind}.*.whl"):
+        earlier.unlink()
+    archive = folder / f"{_OURS}-{version}-{tag}.whl"
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as writing:
+        for path, content in sorted(files.items()):
+            entry = zipfile.ZipInfo(path, _TIME)
+            entry.compress_type = zipfile.ZIP_DEFLATED
+            entry.external_attr = (0o100755 if path == "concoord" else 0o100644) << 16
+            writing.writestr(entry, content)
+    return archive
+
+
+def _package_files() -> Iterator[tuple[str, bytes]]:
+    """Yield the files of this package, from wherever it was imported."""
+    top = Path(__file__).parents[1]
+    for path in top.rglob("*"):
+        if path.is_file() and "__pycache__" not in path.parts:
+            yield Path(_OURS, path.relative_to(top)).as_posix(), path.read_bytes()
+
+
+def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the modules of the user's classes, and their proxies."""
+    for place in map(locate, objects):
+        cls, top = load(place), place.module.partition(".")[0]
+        if place.top is not None and top in sys.stdlib_module_names:
+            raise ConfigurationError(f"In a bundle {place.source} would hide Python's own module {top!r}: rename it.")
+        for file in _modules(place) if place.top is not None else ():
+            yield file.relative_to(place.root).as_posix(), file.read_bytes()
+        proxy = place.proxy.read_text("utf-8") if place.proxy.is_file() else proxy_source(cls, place.name)
+        if f"class {place.class_name}(" not in proxy:
+            raise ConfigurationError(f"{place.proxy} is not a proxy of {place.name}: write one with 'concoord object'.")
+        yield f"{place.proxy_module.replace('.', '/')}.py", proxy.encode()
+
+
+def _modules(place: ClassLocation) -> Iterator[Path]:
+    """Yield the module of a class, and everything that it imports from the same directory."""
+    elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
+    seen: set[str] = set()
+    waiting = [place.module]
+    while waiting:
+        module = waiting.pop()
+        if module in seen or module.partition(".")[0] in elsewhere:
+            continue
+        seen.add(module)
+        package = module.rpartition(".")[0]
+        waiting.append(package)
+        beside = place.root.joinpath(*module.split("."))
+        if (beside / "__init__.py").is_file():
+            package, file = module, beside / "__init__.py"
+        elif beside.with_suffix(".py").is_file():
+            file = beside.with_suffix(".py")
+        else:
+            continue
+        yield file
+        with contextlib.suppress(ImportError, SyntaxError, ValueError):
+            waiting += _imported(file, package)
+
+
+def _imported(file: Path, package: str) -> Iterator[str]:
+    """Yield the names in a module's imports that may be modules."""
+    for node in ast.walk(ast.parse(file.read_bytes(), str(file))):
+        if isinstance(node, ast.Import):
+            yield from (each.name for each in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            module = resolve_name("." * node.level + (node.module or ""), package)
+            yield from (f"{module}.{each.name}" for each in node.names)
+
+
+def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
+    """Return installed distributions by name, with all of their installed dependencies."""
+    found: dict[str, metadata.Distribution] = {}
+    waiting = list(map(Requirement, requirements))
+    while waiting:
+        asked = waiting.pop()
+        name = canonicalize_name(asked.name)
+        distribution = next(iter(metadata.distributions(name=name)), None)
+        if distribution is None or (name in found and not asked.extras):
+            continue
+        found[name] = distribution
+        environments = [{"extra": extra} for extra in ("", *asked.extras)]
+        waiting += [
+            each
+            for each in map(Requirement, distribution.requires or ())
+            if each.marker is None or any(map(each.marker.evaluate, environments))
+        ]
+    return found
+
+
+def _files_of(distribution: metadata.Distribution) -> Iterator[tuple[str, bytes]]:
+    for file in distribution.files or ():
+        path = file.as_posix()
+        if _LICENCE.search(path) or not (".dist-info/" in path or _LEFT_OUT.search(path)):
+            yield path, Path(str(distribution.locate_file(file))).read_bytes()
+
+
+def _record(files: dict[str, bytes], own: str) -> bytes:
+    lines = []
+    for path, content in sorted(files.items()):
+        digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()
+        lines.append(f"{path},sha256={digest},{len(content)}\n")
+    return "".join([*lines, f"{own},,\n"]).encode()

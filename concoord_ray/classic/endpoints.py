@@ -1,0 +1,196 @@
+"""The replicated list of the addresses where an ensemble serves tickets."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from concoord_ray.client.client import Client
+from concoord_ray.errors import (
+    ConcoordError,
+    ConfigurationError,
+    NoSuchObject,
+)
+from concoord_ray.pickling.values import encode_arguments, encode_class
+from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.owners import Scope
+from concoord_ray.runtime.context import Primitive, current
+from concoord_ray.runtime.methods import method_flags, readonly
+
+logger = logging.getLogger(__name__)
+
+#: The name of the list in its ensemble.
+NAME = "concoord.endpoints"
+_OWNER = "endpoints"
+_LOOK_AGAIN_S = 2.0
+#: Failed attempts before a warning is logged: a change of leader causes one or two.
+_TELL_AFTER = 3
+_CALL_TIMEOUT_S = 5.0
+
+
+class Served(NamedTuple):
+    """An address where tickets are served, and the object that they are for ("" for none).
+
+    With a ``domain`` it is the address of a nameserver for that domain.
+    """
+
+    host: str
+    port: int
+    object_name: str = ""
+    domain: str = ""
+
+
+class _Leased(Primitive):
+    """The addresses that each session serves."""
+
+    def __init__(self) -> None:
+        self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
+
+    def release_scope(self, scope: Scope) -> None:
+        """See ``Primitive``."""
+        self.served.pop(scope, None)
+
+
+class Endpoints:
+    """The replicated list of the addresses where an ensemble serves tickets, and of its nameservers.
+
+    Members listen on ports that change with every restart; clients that come by name need the fixed addresses of the
+    terminals (``concoord replica -a HOST -p PORT``). Each terminal keeps its address listed by a ``Listing``. The list
+    is a replicated object in the ensemble itself. An address is removed when the session of its terminal ends: at once
+    if the process is seen to die, within ``session_ttl_s`` otherwise.
+    """
+
+    def __init__(self) -> None:
+        self._leased = _Leased()
+
+    def __repr__(self) -> str:
+        return f"<Endpoints {', '.join(f'{each.host}:{each.port}' for each in self.listed())}>"
+
+    def add(self, host: str, port: int, object_name: str, domain: str = "") -> None:
+        """List an address until the caller's session ends. Safe to repeat."""
+        call = current()
+        self._leased.served.setdefault(call.owner.scope, {})[host, port] = Served(host, port, object_name, domain)
+        call.effects.holds(call.owner.scope, self._leased)
+
+    def remove(self, host: str, port: int) -> None:
+        """Remove an address that the caller's own session has listed."""
+        self._leased.served.get(current().owner.scope, {}).pop((host, port), None)
+
+    @readonly
+    def listed(self) -> list[Served]:
+        """Return every address once, in order. If two sessions list the same one, the later entry counts."""
+        latest = {place: each for served in self._leased.served.values() for place, each in served.items()}
+        return [latest[place] for place in sorted(latest)]
+
+    @readonly
+    def has(self, host: str, port: int, object_name: str, domain: str = "") -> bool:
+        """Return whether the caller's own session lists exactly this."""
+        served = self._leased.served.get(current().owner.scope, {})
+        return served.get((host, port)) == Served(host, port, object_name, domain)
+
+
+class Listing:
+    """Keeps one address listed until ``close``, or until this process ends.
+
+    ``client`` returns this process's client of the ensemble, which may be another one after a recovery. A thread checks
+    every two seconds, so that the address is listed again after the session was lost.
+    """
+
+    def __init__(
+        self, client: Callable[[], Client], host: str, port: int, object_name: str = "", domain: str = ""
+    ) -> None:
+        """``host`` is an IP address that clients can dial. Raises ConfigurationError for any other."""
+        try:
+            is_dialable = not ipaddress.ip_address(host).is_unspecified
+        except ValueError:
+            is_dialable = False
+        if not is_dialable:
+            raise ConfigurationError(f"host={host!r}: list an IP address that clients can dial.")
+        self._client = client
+        self._served = Served(host, port, object_name, domain)
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._keep, name=f"concoord-listing-{port}", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Remove the address from the list. If the ensemble does not answer in time, it goes when the session ends."""
+        self._is_closed.set()
+        self._thread.join(_CALL_TIMEOUT_S)
+        try:
+            client = self._client()
+            _call(client, _find(client), "remove", *self._served[:2])
+        except ConcoordError as error:
+            logger.info("%s:%d stays listed until the session ends: %s", *self._served[:2], error)
+
+    def _keep(self) -> None:
+        failures = 0
+        while not self._is_closed.is_set():
+            try:
+                client = self._client()
+                info = _create(client)
+                if not _call(client, info, "has", *self._served):
+                    _call(client, info, "add", *self._served)
+                failures = 0
+            except ConcoordError as error:
+                failures += 1
+                if failures == _TELL_AFTER:
+                    logger.warning("%s:%d is not listed in its ensemble, trying again: %s", *self._served[:2], error)
+            self._is_closed.wait(_LOOK_AGAIN_S)
+
+
+def find_endpoints(client: Client) -> list[Served]:
+    """Return where the ensemble serves tickets now, and its nameservers. Linearizable.
+
+    Raises ``ConcoordError`` if nobody answers in time.
+    """
+    try:
+        served: list[Served] = _call(client, _find(client), "listed")
+    except NoSuchObject:  # Nothing was ever listed.
+        if client.is_gone:
+            raise
+        return []
+    return served
+
+
+def _find(client: Client) -> ObjectInfo:
+    info: ObjectInfo = client.call(Lookup(NAME), readonly=True, timeout_s=_CALL_TIMEOUT_S)
+    return info
+
+
+def _create(client: Client) -> ObjectInfo:
+    """Return the list, after creating it if it does not exist."""
+    try:
+        return _find(client)
+    except NoSuchObject:
+        if client.is_gone:
+            raise
+    encoded = encode_class(Endpoints)
+    class_id = hashlib.blake2b(encoded, digest_size=16).digest()
+    creation = Create(
+        name=NAME,
+        get_if_exists=True,
+        class_id=class_id,
+        class_name=Endpoints.__name__,
+        cls=encoded,
+        methods=method_flags(Endpoints),
+        args=encode_arguments((), {}),
+        owner=_OWNER,
+        origin=f"{Endpoints.__module__}.{Endpoints.__qualname__}",
+        about=About(class_id),
+    )
+    info: ObjectInfo = client.call(creation, timeout_s=_CALL_TIMEOUT_S)
+    return info
+
+
+def _call(client: Client, info: ObjectInfo, method: str, *args: Any) -> Any:
+    flags = MethodFlag(info.methods[method])
+    return client.call(
+        Call(info.object_id, method, _OWNER, encode_arguments(args, {})),
+        readonly=bool(flags & MethodFlag.READONLY),
+        timeout_s=_CALL_TIMEOUT_S,
+        flags=flags,
+    )

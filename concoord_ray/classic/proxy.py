@@ -1,0 +1,403 @@
+"""Proxies: objects of an ensemble, for processes that know an address of it and need no Ray.
+
+``concoord object`` writes a class for each replicated one, with its methods; ``Proxy`` is their base. A process has one
+connection, with one session, to each ensemble, however many proxies it has.
+
+A connection learns the members' addresses by itself. The address that it began with is asked again only when no replica
+can be reached, or when another ensemble has replaced the first; proxies then go on with the new one.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import re
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Container, Mapping
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
+
+from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
+from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
+from concoord_ray.client.calls import current_owner, name_callers_by
+from concoord_ray.client.client import Client
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
+from concoord_ray.pickling.values import Reference, encode, encode_arguments
+from concoord_ray.pickling.versions import pin
+from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.roles.directory import Directory
+from concoord_ray.runtime.introspection import said
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Timeout for asking an endpoint, while there is no leader, whether the ensemble still exists.
+_LOOK_S = 1.0
+#: The least time to wait for a leader.
+_LEAST_S = 1.0
+#: Interval of look-ups of an object that does not exist yet.
+_LOOK_AGAIN_S = 0.2
+#: Timeout of ``repr`` and ``str``.
+_SHOW_S = 5.0
+#: The memory address in the default ``__repr__``, which is that of some replica.
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+
+
+class ProxySession:
+    """This process's session in one ensemble."""
+
+    def __init__(self, ticket: Ticket) -> None:
+        """See ``connect``."""
+        self._ticket = ticket
+        #: The addresses where the ensemble was found, with the token for each.
+        self.places: dict[tuple[str, Token | None], None] = {}
+        self._lock = threading.Lock()
+        self._client = self._open(ticket.directory)
+
+    def __repr__(self) -> str:
+        return f"<connection to ensemble {self._ticket.boot.name!r} ({self._ticket.boot.ensemble})>"
+
+    @property
+    def client(self) -> Client:
+        """The client; a new one after ``close``. If the ensemble is gone, calls by it raise NoSuchObject."""
+        client = self._client
+        if client.is_closed and not client.is_gone:
+            with self._lock:
+                if self._client is client:
+                    self._client = self._open(client.directory)
+            client = self._client
+        return client
+
+    def close(self) -> None:
+        """End the session, which releases at once what this process holds."""
+        self._client.close()
+
+    def found_at(self, where: str, token: Token | None, ticket: Ticket) -> None:
+        """Record that the ensemble was found at an address."""
+        self.places[where, token] = None
+        self.client.learn(ticket.directory)
+
+    def forked(self) -> None:
+        """Drop the parent's client and sockets in a forked child, which has no threads. The next call connects anew."""
+        self._lock = threading.Lock()
+        _of_parents.append(self._client)
+        self._client.is_closed = True
+        for descriptor in self._client.descriptors():
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+    def _open(self, directory: Directory) -> Client:
+        client = Client(
+            self._ticket.boot,
+            None,
+            f"pid {os.getpid()} on {socket.gethostname()}",
+            is_current=self._is_current,
+        )
+        client.learn(directory)
+        client.start()
+        return client
+
+    def _is_current(self) -> bool:
+        """Ask the endpoints for new addresses, without a leader. Returns False if only other ensembles answer."""
+        is_another = False
+        for where, token in list(self.places):
+            with contextlib.suppress(ConcoordError):  # Asked again soon.
+                ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
+                if _key(ticket) == _key(self._ticket):
+                    self._client.learn(ticket.directory)
+                    return True
+                is_another = True
+        return not is_another
+
+
+_connections: dict[tuple[str, str], ProxySession] = {}
+#: In a forked child: its parent's clients, referenced so that they are not finalized here.
+_of_parents: list[Client] = []
+_lock = threading.Lock()
+
+
+def _key(ticket: Ticket) -> tuple[str, str]:
+    return ticket.boot.ensemble, ticket.boot.run_id
+
+
+def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
+    """Return this process's connection to the ensemble at an address, opened if need be.
+
+    ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
+    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost when that is over, Unauthorized for a wrong token,
+    and ConfigurationError for an invalid address.
+    """
+    token = known_token(token)
+    return _connect(where, token, _until_s(timeout_s))[0]
+
+
+def _until_s(timeout_s: float | None) -> float:
+    return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
+
+
+def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
+    ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
+    if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
+        from concoord_ray import ray_private  # noqa: PLC0415
+
+        if ray_private.is_worker():
+            name_callers_by(ray_private.TASKS)
+    with _lock:
+        for key, known in list(_connections.items()):
+            if known.client.is_gone:
+                del _connections[key]
+        connection = _connections.get(_key(ticket))
+        if connection is None:
+            connection = _connections[_key(ticket)] = ProxySession(ticket)
+    connection.found_at(where, token, ticket)
+    connection.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
+    return connection, ticket
+
+
+def _close_all() -> None:
+    for connection in list(_connections.values()):
+        connection.close()
+
+
+def _forked() -> None:
+    global _lock  # noqa: PLW0603  # It may have been held at the fork.
+    _lock = threading.Lock()
+    for connection in _connections.values():
+        connection.forked()
+
+
+atexit.register(_close_all)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forked)
+
+
+class _ProxiedObject(NamedTuple):
+    """The object behind a proxy."""
+
+    connection: ProxySession
+    info: ObjectInfo
+    flags: Mapping[str, MethodFlag]
+
+    def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        """Return a call of a method, in the name of the caller."""
+        return self.command_of(client, current_owner(), method, args, kwargs)
+
+    def command_of(
+        self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Call:
+        """Return a call of a method, in the name of this owner."""
+        if IN_TASK in owner:
+            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
+        return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
+
+
+class Proxy(ObjectManager, Reference):
+    """A replicated object, for a process that knows an address of its ensemble. Thread-safe.
+
+    As an argument of a call it arrives as the object itself. It can be pickled, without its token: the process that
+    unpickles it connects by itself, with ``CONCOORD_TOKEN``.
+    """
+
+    #: The name of its object in the ensemble; empty for the object of the endpoint.
+    _concoord_object = ""
+
+    def __init__(self, where: str, *, token: str | Token | None = None, timeout: float | None = None) -> None:
+        """Connect; see ``connect``. ``timeout`` limits that, in seconds, and not the calls."""
+        super().__init__()
+        token = known_token(token)
+        self._concoord_place = where, token, timeout
+        self._concoord_target = self._concoord_find()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        where, _, timeout = self._concoord_place
+        return _connected, (type(self), where, timeout)
+
+    if not TYPE_CHECKING:  # Hidden, so that type checkers refuse it too.
+
+        def __setattr__(self, name: str, value: object) -> None:
+            """Refuse: it would change only this proxy, and not the object."""
+            if not name.startswith("_"):
+                raise AttributeError(
+                    f"cannot set {name!r}: the state of a replicated object changes only by its methods"
+                )
+            super().__setattr__(name, value)
+
+    def __repr__(self) -> str:
+        return self._concoord_show("__repr__")
+
+    def __str__(self) -> str:
+        return self._concoord_show("__str__")
+
+    def __concoordinit__(self, *args: Any, **kwargs: Any) -> None:
+        """Run the object's constructor again with these arguments, for all clients, as one step of the log.
+
+        Calls that wait in the object fail with NoSuchObject. If the constructor raises, nothing has changed.
+        """
+        arguments = encode_arguments(args, kwargs)
+        self._concoord_ask(
+            lambda target, client: client.call(Construct(target.info.object_id, current_owner(), arguments))
+        )
+
+    def _concoord_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a method and wait for its result. Raises what the method raised."""
+        flags = self._concoord_target.flags.get(method, MethodFlag.PLAIN)
+        if flags and flags & MethodFlag.IN_CALLER:
+            how = WaitFor(self._concoord_waits) if method == "wait_for" else IN_CALLER[method](self)
+            return how(*args, **kwargs)
+        return self._concoord_ask(lambda target, client: _call(target, client, method, args, kwargs))
+
+    def _concoord_submit(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
+        """Call a method without waiting; see ``Client.submit``."""
+
+        def submit(target: _ProxiedObject, client: Client) -> Future[Any]:
+            flags = target.flags.get(method, MethodFlag.PLAIN)
+            command = target.command(client, method, args, kwargs)
+            return client.submit(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags)
+
+        return self._concoord_ask(submit)
+
+    def _concoord_ask(self, ask: Callable[[_ProxiedObject, Client], T]) -> T:
+        """Run ``ask`` on the object; if its ensemble is gone, on that of the ensemble now at the same address."""
+        while True:
+            target = self._concoord_target
+            client = target.connection.client
+            try:
+                return ask(target, client)
+            except NoSuchObject:
+                if not client.is_gone:
+                    raise
+            self._concoord_target = self._concoord_find()
+
+    def _concoord_find(self) -> _ProxiedObject:
+        """Wait until the object exists, and return it."""
+        where, token, timeout = self._concoord_place
+        until_s = _until_s(timeout)
+        connection, ticket = _connect(where, token, until_s)
+        name, info = self._concoord_object or ticket.object_name, ticket.object
+        while info is None or (name and name != info.name):
+            try:
+                info = _find_object(connection.client, name)
+            except NoSuchObject:
+                if time.monotonic() > until_s:
+                    raise
+                time.sleep(_LOOK_AGAIN_S)
+        pin(info.about.module)
+        return _ProxiedObject(connection, info, {method: MethodFlag(flags) for method, flags in info.methods.items()})
+
+    def _concoord_show(self, method: str) -> str:
+        def show(target: _ProxiedObject, client: Client) -> str:
+            command = target.command(client, method, (), {})
+            return _ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
+
+        if not hasattr(self, "_concoord_target"):  # Its constructor has not finished.
+            return f"<{type(self).__name__} without a connection>"
+        try:
+            return self._concoord_ask(show)
+        except ConcoordError as error:  # Tracebacks and debuggers call this too.
+            return f"<{type(self).__name__} at {self._concoord_place[0]}: {type(error).__name__}: {error}>"
+
+    def _concoord_waits(self) -> Any:
+        """Return the object's ``wait``, as ``WaitFor`` needs it."""
+        return lambda *, timeout: self._concoord_call("wait", (), {"timeout": timeout})
+
+    # Internal to the package.
+
+    def concoord_reference(self) -> tuple[str, int]:
+        """See ``Reference``."""
+        return self._concoord_target.connection.client.boot.ensemble, self._concoord_target.info.object_id
+
+    def concoord_methods(self) -> Container[str]:
+        """See ``ObjectManager``."""
+        return self._concoord_target.flags
+
+    def concoord_caller(self) -> tuple[Client, MakeCall]:
+        """See ``ObjectManager``."""
+        target, client = self._concoord_target, self._concoord_target.connection.client
+        return client, functools.partial(target.command_of, client, current_owner())
+
+
+def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
+    """Unpickle a proxy. This process, or the one it was forked from, may know the token."""
+    known = dict(place for connection in _connections.values() for place in connection.places)
+    return cls(where, token=known.get(where), timeout=timeout)
+
+
+def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    flags = target.flags.get(method, MethodFlag.PLAIN)
+    command = target.command(client, method, args, kwargs)
+    return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags))
+
+
+def _find_object(client: Client, name: str) -> ObjectInfo:
+    """Return the object with a name, or without one the only object. Raises NoSuchObject if it does not exist yet."""
+    if name:
+        info: ObjectInfo = client.call(Lookup(name), readonly=True)
+        return info
+    found: list[ObjectInfo] = client.call(ListObjects(), readonly=True)
+    if not found:
+        raise NoSuchObject("The ensemble has no object with a name yet: start a 'concoord replica' with one.")
+    if len(found) > 1:
+        raise ConfigurationError(
+            f"The endpoint serves no particular object, and the ensemble has {len(found)} that have names: give the "
+            f"address of a 'concoord replica', which has one."
+        )
+    return found[0]
+
+
+# Decorators of the methods that ``concoord object`` writes. Only arguments that the caller gave are sent, no defaults.
+
+#: Placeholder in a signature for a default that only the object itself has.
+OWN_DEFAULT: Any = ...
+
+
+def calls(method: Callable[P, T]) -> Callable[P, T]:
+    """Make a method that calls the object's method of the same name and waits for the result."""
+    return _method(method, lambda proxy, args, kwargs: proxy._concoord_call(method.__name__, args, kwargs))
+
+
+def enters(method: Callable[P, T]) -> Callable[P, T]:
+    """Make ``__enter__`` or ``__iter__``: as ``calls``, but returns the proxy where the object returns itself."""
+
+    def enter(proxy: Proxy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        result = proxy._concoord_call(method.__name__, args, kwargs)
+        return proxy if result is None else result
+
+    return _method(method, enter)
+
+
+def leaves(method: Callable[P, T]) -> Callable[P, T]:
+    """Make ``__exit__``. The object gets the error without its traceback, which cannot be sent."""
+
+    def leave(proxy: Proxy, args: tuple[Any, ...], _: dict[str, Any]) -> Any:
+        error = args[1]
+        try:
+            encode(error)
+        except Exception:  # Any error of a user's class when pickled.
+            error = RuntimeError(f"{type(error).__name__}: {said(error)}")
+        return proxy._concoord_call("__exit__", (None if error is None else type(error), error, None), {})
+
+    return _method(method, leave)
+
+
+def submits(method: Callable[P, T]) -> Callable[P, T]:
+    """Make a method that calls the object's method of the same name and returns a Future at once."""
+    return _method(method, lambda proxy, args, kwargs: proxy._concoord_submit(method.__name__, args, kwargs))
+
+
+def constructs(method: Callable[P, T]) -> Callable[P, T]:
+    """Give ``Proxy.__concoordinit__`` the signature of the object's constructor."""
+    return _method(method, lambda proxy, args, kwargs: Proxy.__concoordinit__(proxy, *args, **kwargs))
+
+
+def _method(method: Callable[P, T], run: Callable[[Proxy, tuple[Any, ...], dict[str, Any]], Any]) -> Callable[P, T]:
+    @functools.wraps(method)
+    def send(proxy: Proxy, /, *args: Any, **kwargs: Any) -> Any:
+        return run(proxy, args, kwargs)
+
+    return cast("Callable[P, T]", send)

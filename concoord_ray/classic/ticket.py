@@ -1,0 +1,375 @@
+"""Tickets: what a process needs to become a client of an ensemble, served by endpoints at addresses known beforehand.
+
+A terminal that runs a member serves them at the address of its ``-a`` and ``-p``. An endpoint carries no calls: with a
+ticket a process talks to the leader itself.
+
+**With a token** both sides prove that they know it by the handshake of members (``net.handshake``); it is never sent.
+The ticket contains the ensemble's secret. It is encrypted (XChaCha20-Poly1305) with a key derived from the token. An
+eavesdropper can test guesses at the token offline, so it must be long and random. Anybody who has it can run code in
+the members, since they unpickle arguments.
+
+**Without a token** every process that reaches the endpoint is served. So both sides then allow loopback addresses only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import hmac
+import logging
+import os
+import random
+import re
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Annotated, Any, NoReturn
+
+import msgspec
+from Cryptodome.Cipher import ChaCha20_Poly1305
+
+from concoord_ray.classic.addresses import is_loopback, numeric, resolve
+
+# Older data directories name these classes by this module.
+from concoord_ray.classic.endpoints import Endpoints, Served, _Leased  # noqa: F401
+from concoord_ray.errors import (
+    CallTimeout,
+    ConcoordError,
+    ConfigurationError,
+    ProtocolViolation,
+    Unauthorized,
+)
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, FrameParser, frame
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
+from concoord_ray.net.links import Listener
+from concoord_ray.net.sockets import new_event_loop
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.roles.directory import Boot, Directory
+
+logger = logging.getLogger(__name__)
+
+#: Default time to wait for an ensemble that does not answer or is not ready.
+DEFAULT_TIMEOUT_S = 60.0
+
+TOKEN_VARIABLE = "CONCOORD_TOKEN"
+#: Timeout for one address, and the shortest and longest pause before all are tried again.
+_ATTEMPT_S = 3.0
+_AGAIN_S = (0.05, 1.0)
+#: Time without a ticket before the reason is logged.
+_SILENT_S = 2.0
+#: Rounds of key derivation, which make each guess at a token cost some 50 ms.
+_KEY_ROUNDS = 100_000
+_NONCE_BYTES = 24
+_MAX_FRAME_BYTES = 16 << 20
+#: The ensemble's name in this handshake.
+_PURPOSE = "a ticket"
+
+Nonce = Annotated[bytes, msgspec.Meta(min_length=_NONCE_BYTES, max_length=_NONCE_BYTES)]
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Ticket(msgspec.Struct, frozen=True):
+    """All that a client needs, including the ensemble's secret."""
+
+    #: The configuration of a client.
+    boot: Boot
+    #: The members, as far as the endpoint knows them.
+    directory: Directory
+    #: The object that the endpoint stands for, empty for none; and what handles know of it, None if it does not exist
+    #: yet.
+    object_name: str = ""
+    object: ObjectInfo | None = None
+    #: The Ray cluster that the members are on, as ``ray.init`` takes it.
+    ray_address: str = ""
+
+
+class _Ask(msgspec.Struct, frozen=True, array_like=True):
+    """Client to endpoint, after the handshake."""
+
+    nonce: Nonce
+
+
+class _Sealed(msgspec.Struct, frozen=True, array_like=True):
+    """Endpoint to client: an encrypted ``_TicketReply``, and the proof that it was not changed."""
+
+    nonce: Nonce
+    data: bytes
+    proof: bytes
+
+
+class _TicketReply(msgspec.Struct, frozen=True, array_like=True):
+    ticket: Ticket | None
+    #: Reason why there is no ticket yet.
+    reason: str = ""
+
+
+class _NotReady(ConcoordError):
+    """The endpoint has no ticket yet."""
+
+
+_decode_ask = msgspec.msgpack.Decoder(_Ask).decode
+_decode_sealed = msgspec.msgpack.Decoder(_Sealed).decode
+_decode_answer = msgspec.msgpack.Decoder(_TicketReply).decode
+
+
+# The token.
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """A security token, as the key derived from it. It is not shown, not even with the variables of a traceback."""
+
+    key: bytes = field(repr=False)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"A security token is not pickled: set {TOKEN_VARIABLE} where it is needed.")
+
+
+def known_token(token: str | Token | None) -> Token | None:
+    """Return the given token, or else that of ``CONCOORD_TOKEN``; None if there is none."""
+    if isinstance(token, Token):
+        return token
+    token = token or os.environ.get(TOKEN_VARIABLE)
+    return Token(_key(_text("security token", token), _KEY_ROUNDS)) if token else None
+
+
+def _text(what: str, value: Any) -> str:
+    if not isinstance(value, str):
+        raise ConfigurationError(f"The {what} must be a string, not {type(value).__name__}.")
+    return value
+
+
+@functools.lru_cache(maxsize=16)
+def _key(token: str, rounds: int) -> bytes:
+    """Derive the secret of the handshake. Slow on purpose."""
+    return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", rounds)
+
+
+#: The key that both sides use without a token.
+_NO_TOKEN = Token(_key("", 1))
+
+
+def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
+    """Return the cipher for one answer. It covers the client's nonce, so that no earlier answer can be replayed."""
+    cipher = ChaCha20_Poly1305.new(key=hmac.digest(key, b"ticket encryption", "sha256"), nonce=nonce)
+    cipher.update(asked)
+    return cipher
+
+
+def _identity() -> PeerIdentity:
+    return PeerIdentity(_PURPOSE, Member(Role.CLIENT, 0, secrets.randbits(63)))
+
+
+# The endpoint.
+
+
+class Endpoint:
+    """Serves tickets on a thread of its own, so that clients cannot hold up the rest of the process."""
+
+    def __init__(
+        self, host: str, port: int, make_ticket: Callable[[], Ticket], *, token: str | Token | None = None
+    ) -> None:
+        """Listen; port 0 is any free one.
+
+        ``make_ticket`` is called on the endpoint's thread for each client, so it must be quick. While it raises a
+        ConcoordError, clients retry; they get its text if that takes too long. Without a ``token`` that of
+        ``CONCOORD_TOKEN`` is required from clients.
+
+        Raises ConfigurationError if the address is not available, or if it is no loopback address and there is no
+        token.
+        """
+        self._make_ticket = make_ticket
+        token = known_token(token)
+        try:
+            hosts = numeric(host, checked_port(port))
+        except (OSError, ValueError) as error:
+            raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}.") from error
+        if token is None and not all(map(is_loopback, hosts)):
+            raise ConfigurationError(
+                f"cannot serve {Address(host, port)} without a token, since whoever reaches it could run code here: "
+                f"set {TOKEN_VARIABLE} to a long random string, the same for all, or listen on 127.0.0.1."
+            )
+        self._key = (token or _NO_TOKEN).key
+        self._loop = new_event_loop()
+        self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self)
+        self._thread = threading.Thread(target=self._run, name=f"concoord-endpoint-{port}", daemon=True)
+        self._thread.start()
+        try:
+            starting = asyncio.run_coroutine_threadsafe(self._listener.start(host, port), self._loop)
+            self.address: tuple[str, int] = starting.result()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop serving. The port is free when this returns. Safe to call again."""
+        if self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self._loop)
+        try:
+            self._loop.run_forever()
+            self._loop.run_until_complete(self._listener.close())
+        finally:
+            self._loop.close()
+
+    # connection.Handler
+
+    def opened(self, connection: Connection) -> None:
+        """See ``Handler``. After the handshake the client has as long again to ask."""
+        self._loop.call_later(HANDSHAKE_TIMEOUT_S, connection.close)
+
+    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+        """See ``Handler``."""
+        try:
+            asked = _decode_ask(payloads[0]).nonce
+        except ValueError as error:  # msgspec's errors are ValueErrors.
+            logger.warning("an endpoint received an invalid request: %s", error)
+            connection.close()
+            return
+        nonce = secrets.token_bytes(_NONCE_BYTES)
+        data, proof = _cipher(self._key, asked, nonce).encrypt_and_digest(_encode(self._answer()))
+        connection.send(_encode(_Sealed(nonce, data, proof)))
+        connection.close()
+
+    def closed(self, connection: Connection, error: Exception | None) -> None:
+        """See ``Handler``."""
+
+    def _answer(self) -> _TicketReply:
+        try:
+            return _TicketReply(self._make_ticket())
+        except ConcoordError as error:
+            return _TicketReply(None, str(error))
+        except Exception as error:  # Any error of Ray while its GCS is away.
+            logger.warning("there is no ticket: %r", error)
+            return _TicketReply(None, f"{type(error).__name__}: {error}")
+
+
+# The client.
+
+
+def fetch_ticket(
+    where: str,
+    *,
+    token: str | Token | None = None,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
+    starting_timeout_s: float = 0.0,
+) -> Ticket:
+    """Get a ticket from the first endpoint that has one.
+
+    ``where`` is "host:port", or several of them separated by commas, or a domain. The SRV records of
+    ``_concoord._tcp.<domain>`` name its endpoints; without any, its address (A, AAAA) is used with port 14000.
+    ``CONCOORD_NAMESERVER`` ("address:port") names the nameserver to ask if those of this machine do not know the
+    domain.
+
+    Retries for ``timeout_s`` while no ensemble answers or is ready, then raises CallTimeout with the reason. If an
+    endpoint answers that it is not ready, the limit is ``starting_timeout_s``, if that is longer.
+
+    Raises Unauthorized at once for a wrong or missing token (``CONCOORD_TOKEN``, unless it is given), and
+    ConfigurationError for an invalid address, or one of something else.
+    """
+    token, begun_s = known_token(token), time.monotonic()
+    where = re.sub(r"\s*,\s*", ",", _text("address", where).strip())
+    until_s, pause_s, is_logged = begun_s + timeout_s, _AGAIN_S[0], False
+    while True:
+        reason = ""
+        for part in where.split(","):
+            try:
+                addresses = resolve(part)
+            except OSError as error:
+                reason = f"{part}: {error}"
+                continue
+            for address in addresses:
+                left_s = max(until_s - time.monotonic(), pause_s)
+                try:
+                    return _fetch(address, token, min(left_s, _ATTEMPT_S))
+                except (OSError, _NotReady) as error:
+                    reason = f"{address}: {str(error) or type(error).__name__}"
+                    if isinstance(error, _NotReady):
+                        until_s = max(until_s, begun_s + starting_timeout_s)
+        now_s = time.monotonic()
+        if now_s >= until_s:
+            raise CallTimeout(
+                f"No ensemble was found at {where} within {round(until_s - begun_s, 2):g} s ({reason}). Check that it "
+                f"runs: 'concoord replica' with this address and port shows its log."
+            )
+        if now_s - begun_s > _SILENT_S and not is_logged:
+            is_logged = True
+            logger.warning("waiting for an ensemble at %s (%s)", where, reason)
+        time.sleep(min(pause_s * random.uniform(0.5, 1.0), until_s - now_s))
+        pause_s = min(2 * pause_s, _AGAIN_S[1])
+
+
+def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
+    """Try one address once."""
+    if token is None and not all(is_loopback(each) for each in numeric(*address)):
+        raise ConfigurationError(
+            f"{address} is not dialed without a token, since whoever answers there could run code here: set "
+            f"{TOKEN_VARIABLE}, or give the token, as on the side of the ensemble."
+        )
+    key, until_s = (token or _NO_TOKEN).key, time.monotonic() + timeout_s
+    with socket.create_connection(address, timeout_s) as connection:
+        if connection.getsockname() == connection.getpeername():  # A port without a listener can connect to itself.
+            raise ConnectionRefusedError("nobody listens there")
+        receive = _Frames(connection, until_s).next
+        handshake = ConnectorHandshake(_identity(), key)
+        connection.sendall(frame(handshake.start()))
+        step = handshake.receive(receive())
+        while step.error is None and step.peer is None:
+            connection.sendall(frame(step.reply or b""))
+            step = handshake.receive(receive())
+        if isinstance(step.error, Unauthorized):
+            raise Unauthorized(
+                f"{address} has a different token from this process, or one of the two has none: set {TOKEN_VARIABLE} "
+                f"to the same string on both sides."
+            )
+        if step.error is not None:
+            raise ConfigurationError(
+                f"{address} is not an endpoint that this process can use: {step.error}"
+            ) from step.error
+        asked = secrets.token_bytes(_NONCE_BYTES)
+        connection.sendall(frame(_encode(_Ask(asked))))
+        sealed = _decode_sealed(receive())
+    try:
+        data = _cipher(key, asked, sealed.nonce).decrypt_and_verify(sealed.data, sealed.proof)
+    except ValueError as error:
+        raise Unauthorized(f"Somebody between this process and {address} has changed the ticket.") from error
+    answer = _decode_answer(data)
+    if answer.ticket is None:
+        raise _NotReady(answer.reason)
+    return answer.ticket
+
+
+class _Frames:
+    """Reads frames from a socket, up to a deadline."""
+
+    def __init__(self, connection: socket.socket, until_s: float) -> None:
+        self._connection = connection
+        self._until_s = until_s
+        self._feed = FrameParser(_MAX_FRAME_BYTES).feed
+        self._payloads: list[bytes] = []
+
+    def next(self) -> bytes:
+        """Return the next frame. Raises OSError if it does not come in time, or not at all."""
+        while not self._payloads:
+            left_s = self._until_s - time.monotonic()
+            if left_s <= 0:
+                raise TimeoutError("it does not answer")
+            self._connection.settimeout(left_s)
+            data = self._connection.recv(1 << 16)
+            if not data:
+                raise ConnectionResetError("it has closed the connection")
+            try:
+                self._payloads += self._feed(data)
+            except ProtocolViolation as error:
+                host, port = self._connection.getpeername()[:2]
+                raise ConfigurationError(f"{Address(host, port)} is not an endpoint of an ensemble: {error}") from error
+        return self._payloads.pop(0)

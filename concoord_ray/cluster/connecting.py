@@ -1,0 +1,84 @@
+"""Connect a command to a Ray cluster, quietly, and with an error at once if there is no cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Iterator
+
+import ray
+
+from concoord_ray import ray_private
+from concoord_ray.cluster import records
+from concoord_ray.errors import ConfigurationError
+
+_CONNECT_TIMEOUT_S = 5.0
+
+
+def connect(address: str) -> None:
+    """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver.
+
+    Raises ConfigurationError if there is none, or if it refuses this process.
+    """
+    logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's advice is not about this command.
+    found = find_cluster(address)
+    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
+    try:
+        with _muted_stderr():  # Ray's C++ code reports there that its log is off.
+            ray.init(address=found, namespace=records.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+    except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
+        more = ""
+        if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
+            more = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
+        if "ray start" in str(error):  # Ray has looked for a node on this machine.
+            more = f". To make this machine a node of it: ray start --address={found}"
+        reason = " ".join(str(error).split())
+        raise ConfigurationError(f"Cannot join the Ray cluster at {found}: {reason}{more}") from error
+
+
+@contextlib.contextmanager
+def _muted_stderr() -> Iterator[None]:
+    """Drop what this process, C++ code included, writes to stderr."""
+    kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, 2)
+    try:
+        yield
+    finally:
+        os.dup2(kept, 2)
+        os.close(kept)
+        os.close(nowhere)
+
+
+def find_cluster(address: str) -> str:
+    """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
+
+    ``ray.init`` alone would try such an address for many minutes.
+    """
+    named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
+    if "://" in named:
+        raise ConfigurationError(
+            f"The address {named} is for Ray Client or for jobs, and does not reach ensembles. Run this on a node of "
+            f"the cluster, with --address host:port or without RAY_ADDRESS."
+        )
+    if address != "auto" and not address.rpartition(":")[2].isdigit():
+        raise ConfigurationError(f"--address {address}: give host:port, or auto.")
+    try:
+        found = ray_private.cluster_address(address)
+    except (ConnectionError, ValueError, OSError) as error:
+        raise ConfigurationError(
+            f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
+        ) from error
+    _check_that_somebody_listens(found)
+    return found
+
+
+def _check_that_somebody_listens(address: str) -> None:
+    host, _, port = address.rpartition(":")
+    if not host:
+        return  # ``ray.init`` itself finds the cluster.
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        raise ConfigurationError(f"No Ray cluster answers at {address}: {error}.") from error

@@ -1,0 +1,970 @@
+"""An acceptor's durable storage, with which it comes back as itself.
+
+Invariants:
+
+- records are on disk when ``append`` returns, and either come back from ``load`` or are reported as lost;
+- the records of one ``append`` are stored all or none;
+- **nothing is served that was not written**: a checksum shows a changed row, the totals written with every commit show
+  a lost or old one, and the watermark shows a lost tail or a database of another incarnation. Any of these is refused
+  as ``StorageCorrupt``;
+- after the first error nothing is written any more (Rule P2).
+
+Instead of a log of records there is one row per slot and epoch, so that the newest acceptance replaces the one before,
+and truncation deletes rows. An acceptance that raises the promise also writes the promise, because its own row may be
+truncated while the promise still holds.
+
+Truncated rows count as gone from the commit of the ``Truncated`` on. Each later commit deletes twice as much of them as
+it adds and a little more, so that no commit waits for a large deletion.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shutil
+import sqlite3
+import struct
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from enum import IntEnum
+from hashlib import blake2b
+from itertools import starmap
+from pathlib import Path
+from typing import Any, NamedTuple, Union
+
+import msgspec
+
+from concoord_ray.disk.files import (
+    DirectoryLock,
+    is_locked,
+    machine_faults,
+    make_directory,
+    replace_file,
+    sync,
+    sync_directory,
+)
+from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
+from concoord_ray.paxos.messages import (
+    BOTTOM,
+    Accepted,
+    Ballot,
+    Joined,
+    Promised,
+    Record,
+    Role,
+    Truncated,
+    View,
+    following_view,
+)
+
+_NEVER_TRUNCATED = Truncated(0, 0)
+_PURGED_ROWS = 256
+_PURGED_BYTES = 1 << 20
+#: How many directories that were set aside are kept.
+_KEPT_ASIDE = 8
+
+WATERMARK_FILE = "watermark"
+_NUMBER = struct.Struct(">Q")
+_CHECKSUM_BYTES = 8
+_64_BITS = (1 << 64) - 1
+_EMPTY_HASH = blake2b(digest_size=_CHECKSUM_BYTES)
+_SIGNED = struct.Struct(">q")
+
+FILE_NAME = "acceptor.sqlite"
+_PAGE_BYTES = 4096
+_SCHEMA = (
+    "CREATE TABLE records (kind INTEGER NOT NULL, slot INTEGER NOT NULL, epoch INTEGER NOT NULL, "
+    "checksum INTEGER NOT NULL, content BLOB NOT NULL, PRIMARY KEY (kind, slot, epoch)) WITHOUT ROWID"
+)
+#: Settings that are fixed when the file is made: name, value, and SQLite's answer when asked for it.
+_FIXED_SETTINGS = (("page_size", _PAGE_BYTES, _PAGE_BYTES), ("auto_vacuum", "INCREMENTAL", 2))
+#: Settings of every connection that writes, in the same form.
+_SETTINGS = (
+    ("locking_mode", "EXCLUSIVE", "exclusive"),
+    ("journal_mode", "WAL", "wal"),
+    ("synchronous", "FULL", 2),
+    ("fullfsync", "ON", 1),
+    ("checkpoint_fullfsync", "ON", 1),
+    ("wal_autocheckpoint", 0, 0),
+    ("journal_size_limit", 16 << 20, 16 << 20),
+    ("secure_delete", "OFF", 0),
+)
+#: Makes SQLite open a file without writing to it or locking it.
+_READ_ONLY = "mode=ro&vfs=unix-none"
+#: SQLite's errors when the machine is at fault, not the data.
+_MACHINE = ("disk I/O error", "database or disk is full", "database is locked", "unable to open database file")
+#: Rows in one statement, which is a transaction by itself and waits once for the interpreter lock.
+_ROWS_AT_ONCE = 64
+_COLUMNS = 5
+#: A checkpoint is due after about so many pages of log. It delays a commit while it writes them.
+_CHECKPOINT_PAGES = 512
+#: An estimate that is right for large rows, and too low for small ones.
+_ROWS_A_PAGE = 4
+_SPARE_PAGES = 1024
+_PAGES_GIVEN_BACK = 64
+
+
+@dataclass(slots=True)
+class _Account:
+    """A summary of the rows, known without reading them again."""
+
+    identity: DataIdentity | None = None
+    stored: Totals | None = None
+    commit: int = 0
+    manifest: Manifest | None = None
+    #: The last epoch that the acceptor has joined, -1 if none.
+    epoch: int = -1
+    rows: int = 0
+    checksums: int = 0
+    highest_slot: int = -1
+    promised: dict[int, Ballot] = field(default_factory=dict)
+    truncated: Truncated = _NEVER_TRUNCATED
+
+    def see(self, content: Content) -> None:
+        """Take note of what a row says."""
+        if isinstance(content, Accepted):
+            return
+        if isinstance(content, Promised):
+            self.promised[content.epoch] = content.ballot
+        elif isinstance(content, Truncated):
+            self.truncated = content
+        elif isinstance(content, Joined):
+            self.epoch = max(self.epoch, content.view.epoch)
+        elif isinstance(content, DataIdentity):
+            self.identity = content
+        elif isinstance(content, Manifest):
+            self.manifest = content
+        elif isinstance(content, Totals):
+            self.stored, self.commit = content, content.commit
+
+    def add(self, row: Row) -> None:
+        """Count one row more."""
+        if row.kind == _ACCEPTED and row.slot > self.highest_slot:
+            self.highest_slot = row.slot
+        self.rows += 1
+        self.checksums = (self.checksums + row.checksum) & _64_BITS
+
+    def subtract(self, checksum: int) -> None:
+        """Count one row less."""
+        self.rows -= 1
+        self.checksums = (self.checksums - checksum) & _64_BITS
+
+    def totals(self) -> Totals:
+        """Return the totals to write with the next commit."""
+        return Totals(self.commit, self.rows, self.checksums)
+
+    def is_dropped(self, kind: int, slot: int, epoch: int) -> bool:
+        """Return whether the row with this key is truncated."""
+        if kind == _ACCEPTED and slot < self.truncated.below:
+            return True
+        return epoch < self.truncated.first_epoch and kind in (Kind.JOINED, Kind.ACCEPTED, Kind.PROMISED)
+
+
+class DurableStorage:
+    """One acceptor's records in one directory. One thread at a time may append.
+
+    ``incarnation`` is that of the data, which an acceptor takes over with them.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        account: _Account,
+        identity: DataIdentity,
+        database: Database,
+        mark: Watermark,
+        opened: ExitStack,
+    ) -> None:
+        """Use ``open``."""
+        self.incarnation = identity.incarnation
+        self._path = path
+        self._account = account
+        self._database = database
+        self._watermark = mark
+        self._opened = opened
+        self._failure: Exception | None = None
+        #: Whether the log has been moved into the database, so that the next commit begins a new log.
+        self._is_log_new = False
+        self._is_purging = True  # An earlier process may have left some.
+
+    @classmethod
+    def open(cls, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> DurableStorage:
+        """Open a member's data, or begin them with the fresh ``incarnation`` if there are none.
+
+        Raises ``StorageBusy`` if another process has the directory, ``StorageError`` if some of the data are another
+        member's, ``StorageCorrupt`` if they are damaged or of two incarnations (then ``set_aside`` helps), and
+        ``StorageFailed`` if the machine is at fault.
+        """
+        asked = DataIdentity(ensemble, role, index, incarnation)
+        path = directory / FILE_NAME
+        with machine_faults(directory), ExitStack() as opened:
+            make_directory(directory)
+            lock = DirectoryLock(directory)
+            opened.callback(lock.release)
+            mark = _served_mark(path) or _create(path, asked)
+            account = _verified(path)
+            _refuse_strangers(directory, asked, account.identity, mark.identity)
+            _check_mark(path, account.identity, account.commit, mark)
+            database = Database(path)
+            opened.callback(database.close)
+            watermark = Watermark(directory, mark.identity)
+            opened.callback(watermark.close)
+            account.commit += 1
+            with explained(path):  # Find out now whether the data can be written.
+                database.write([to_row(account.totals())])
+            watermark.raise_to(account.commit)
+            watermark.sync()
+            return cls(path, account, mark.identity, database, watermark, opened.pop_all())
+
+    @property
+    def directory(self) -> Path:
+        """The directory of the data."""
+        return self._path.parent
+
+    @property
+    def reach(self) -> int:
+        """The last epoch that the acceptor has joined, -1 if it never took part."""
+        return self._account.epoch
+
+    @property
+    def has_manifest(self) -> bool:
+        """Whether a restart would find the ensemble by these data."""
+        return self._account.manifest is not None
+
+    def load(self) -> list[Record]:
+        """Return the records, in an order in which an acceptor can replay them. Raises ``StorageCorrupt``."""
+        contents = (
+            _content(self._path, row) for row in self._database.rows() if not self._account.is_dropped(*row.key())
+        )
+        return [content for content in contents if not isinstance(content, (DataIdentity, Manifest, Totals))]
+
+    def append(self, records: Sequence[Stored]) -> None:
+        """Make records durable, all or none, before it returns.
+
+        If the disk fails, this and every later call raises ``StorageFailed``. It is then unknown whether the records
+        are there, so the acceptor must stop. What was appended before is safe.
+        """
+        if self._failure is not None:
+            raise StorageFailed(f"{self._path}: writing has failed before: {self._failure}. Restart the acceptor.")
+        try:
+            if records:
+                self._append(records)
+        except Exception as error:
+            self._failure = error
+            code = getattr(error, "sqlite_errorname", None) or type(error).__name__
+            raise StorageFailed(
+                f"{self._path}: commit {self._account.commit} failed: {error} ({code}). Nothing is written any more. "
+                f"Make room on the disk or fix it, then restart the acceptor: it has all that it ever acknowledged."
+            ) from error
+
+    def _append(self, records: Sequence[Stored]) -> None:
+        account = self._account
+        account.commit += 1
+        staged: dict[tuple[int, ...], Row] = {}
+        for record in records:
+            self._stage(record, staged)
+        rows = list(staged.values())
+        if self._is_purging:
+            with self._database.transaction():
+                self._count(rows)
+                self._database.write(rows)
+                self._purge(_PURGED_ROWS + 2 * len(rows), _PURGED_BYTES + 2 * sum(len(row.content) for row in rows))
+                self._database.write([to_row(account.totals())])
+        else:
+            self._count(rows)
+            self._database.write([*rows, to_row(account.totals())])
+        self._watermark.raise_to(account.commit)
+        if self._is_log_new:  # From now on the database alone is out of date.
+            self._watermark.sync()
+        self._is_log_new = self._database.checkpoint_if_due()
+
+    def _stage(self, record: Stored, staged: dict[tuple[int, ...], Row]) -> None:
+        """Turn a record into rows that say the same. The last row of a key counts."""
+        account = self._account
+        if isinstance(record, Accepted) and record.pvalue.ballot > account.promised.get(record.epoch, BOTTOM):
+            self._stage(Promised(record.epoch, record.pvalue.ballot), staged)
+        elif type(record) is Truncated:
+            past = account.truncated
+            record = Truncated(max(record.below, past.below), max(record.first_epoch, past.first_epoch))
+            self._is_purging = True
+        row = to_row(record)
+        if not account.is_dropped(row.kind, row.slot, row.epoch):
+            staged[row.key()] = row
+            account.see(record)
+
+    def _count(self, rows: Sequence[Row]) -> None:
+        """Count rows that are about to be written, instead of those that they replace."""
+        account = self._account
+        for row in rows:
+            if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # Above it, none is replaced.
+                replaced = self._database.checksum_of(row.key())
+                if replaced is not None:
+                    account.subtract(replaced)
+            account.add(row)
+
+    def _purge(self, rows_left: int, bytes_left: int) -> None:
+        """Delete some of the truncated rows, the oldest first.
+
+        Acceptances of a dropped epoch are deleted with their slots, not before.
+        """
+        truncated = self._account.truncated
+        past_epochs = (0, truncated.first_epoch)
+        limits = {Kind.ACCEPTED: (truncated.below, 0), Kind.PROMISED: past_epochs, Kind.JOINED: past_epochs}
+        for kind, below in limits.items():
+            through, count = (0, 0), 0
+            for slot, epoch, checksum, size_bytes in self._database.oldest(kind, below, rows_left):
+                through = (slot, epoch)
+                count += 1
+                bytes_left -= size_bytes
+                self._account.subtract(checksum)
+                if bytes_left <= 0:
+                    break
+            if count:
+                self._database.delete(kind, through, count)
+                rows_left -= count
+            if rows_left <= 0 or bytes_left <= 0:
+                return
+        self._is_purging = self._database.give_back()
+
+    def close(self) -> None:
+        """Close the data, and unlock the directory. What was appended is durable with or without this."""
+        with machine_faults(self._path), self._opened:
+            self._watermark.sync()
+
+
+class Proposal(NamedTuple):
+    """A view that may follow, because an acceptor has accepted its stop-sign."""
+
+    ballot: Ballot
+    view: View
+
+
+class Votes(msgspec.Struct, frozen=True):
+    """The part of an acceptor's memory that a restart must know."""
+
+    incarnation: int
+    #: The number of its commits: of two copies, the one with fewer has forgotten some.
+    commit: int
+    manifest: Manifest | None
+    #: The views that it has joined; none if no view ever named it.
+    joined: tuple[View, ...]
+    proposed: tuple[Proposal, ...]
+    #: The acceptor has dropped what it accepted for slots below this one.
+    dropped_below: int
+
+    @property
+    def epoch(self) -> int:
+        """The last epoch that it has joined, -1 if none."""
+        return max((view.epoch for view in self.joined), default=-1)
+
+
+def read_votes(directory: Path) -> Votes | None:
+    """Return what an acceptor would find in a directory, None if nothing was ever kept there.
+
+    Changes nothing and takes no lock. Raises what ``DurableStorage.open`` does for damaged data, and perhaps also if an
+    acceptor writes meanwhile.
+    """
+    path = directory / FILE_NAME
+    joined: list[View] = []
+    proposed: list[tuple[Accepted, View]] = []
+
+    def see(content: Content) -> None:
+        if isinstance(content, Joined):
+            joined.append(content.view)
+        elif isinstance(content, Accepted) and (view := following_view(content.pvalue.value)) is not None:
+            proposed.append((content, view))
+
+    with machine_faults(directory):
+        mark = _served_mark(path)
+        if mark is None:
+            return None
+        account = _verified(path, see)
+    _check_mark(path, account.identity, account.commit, mark)
+    return Votes(
+        mark.identity.incarnation,
+        account.commit,
+        account.manifest,
+        tuple(view for view in joined if not account.is_dropped(Kind.JOINED, 0, view.epoch)),
+        tuple(
+            Proposal(record.pvalue.ballot, view)
+            for record, view in proposed
+            if not account.is_dropped(Kind.ACCEPTED, record.pvalue.slot, record.epoch)
+        ),
+        account.truncated.below,
+    )
+
+
+def set_aside(directory: Path, why: str = "corrupt") -> Path:
+    """Rename a directory whose data must not be used any more, and return its new path.
+
+    Only the last few are kept, since a disk that damages its data again and again would fill up with them. Raises
+    ``StorageError`` if a process has the directory, ``StorageFailed`` if it cannot be renamed.
+    """
+    prefix = f"{directory.name}.{why}-"
+    with machine_faults(directory):
+        lock = DirectoryLock(directory)
+        try:
+            names = (path.name.removeprefix(prefix) for path in directory.parent.glob(f"{prefix}*"))
+            numbers = sorted(int(name) for name in names if name.isdecimal())
+            aside = directory.with_name(f"{prefix}{max(numbers, default=0) + 1}")
+            directory.rename(aside)
+            sync_directory(directory.parent)
+            for number in numbers[: 1 - _KEPT_ASIDE]:
+                shutil.rmtree(directory.with_name(f"{prefix}{number}"), ignore_errors=True)
+        finally:
+            lock.release()
+    return aside
+
+
+def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
+    """Set aside the directories in ``root`` of a role's members with these indices, except those in use.
+
+    Only the last few stay, since every move leaves one. Raises ``StorageError``.
+    """
+    with machine_faults(root):
+        for directory in sorted(root.glob(f"{role}-*")):
+            found = re.fullmatch(rf"{role}-(\d+)(\.\d+)?", directory.name)
+            if found is not None and int(found[1]) in indices and not is_locked(directory):
+                set_aside(directory, "retired")
+        retired = sorted(root.glob(f"{role}-*.retired-*"), key=lambda path: path.stat().st_ctime_ns)
+        for directory in retired[:-_KEPT_ASIDE]:
+            shutil.rmtree(directory)
+
+
+def _served_mark(path: Path) -> WatermarkRecord | None:
+    """Return the watermark of a database in which something was acknowledged, None if there is none."""
+    mark = read_watermark(path.parent)
+    if mark is None and (path.exists() or log_of(path).exists()):
+        raise corrupt(path, "its watermark, which is created first, is gone")
+    return mark if mark is not None and mark.commit > 0 else None
+
+
+def _create(path: Path, identity: DataIdentity) -> WatermarkRecord:
+    """Make a database with its identity, and remove what a crash has left of an earlier attempt."""
+    _refuse_other_data(path)
+    remove(path)
+    sync_directory(path.parent)  # Or a new watermark might be found beside old files.
+    Watermark.create(path.parent, identity)
+    row = to_row(identity)
+    account = _Account(commit=1)
+    account.add(row)
+    with closing(Database(path)) as database, explained(path):
+        database.write([row, to_row(account.totals())])
+    sync_directory(path.parent)
+    with closing(Watermark(path.parent, identity)) as mark:
+        mark.raise_to(account.commit)
+        mark.sync()
+    return WatermarkRecord(account.commit, identity)
+
+
+def _refuse_other_data(path: Path) -> None:
+    """Raise ``StorageCorrupt`` if there is a sound database that is not this watermark's.
+
+    An attempt that has crashed leaves the watermark's own database, or none that is sound. Anything else is somebody's
+    data.
+    """
+    mark = read_watermark(path.parent)
+    if mark is not None:
+        try:
+            found = _verified(path)
+        except StorageCorrupt:
+            return
+        _check_mark(path, found.identity, found.commit, mark)
+
+
+def _verified(path: Path, found: Callable[[Content], None] = lambda _: None) -> _Account:
+    """Read all rows, and check that they are as written and that none is missing."""
+    account = _Account()
+    for row in sound_rows(path):
+        content = _content(path, row)
+        account.see(content)
+        found(content)
+        if row.key() != TOTALS:
+            account.add(row)
+    stored = account.stored
+    if stored is None:
+        raise corrupt(path, f"table records: row {TOTALS} is gone")
+    if stored != account.totals():
+        raise corrupt(
+            path,
+            f"table records: there are {account.rows} rows with checksums of sum {account.checksums:x}, but commit "
+            f"{stored.commit} left {stored.rows} of sum {stored.checksums:x}: rows are lost, or old ones came back",
+        )
+    return account
+
+
+def _content(path: Path, row: Row) -> Content:
+    try:
+        return from_row(row)
+    except ValueError as error:
+        raise corrupt(path, f"table records: row {Key(*row.key())}: {error}") from error
+
+
+def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity | None) -> None:
+    """Raise ``StorageError`` if any of the identities found is another member's.
+
+    Their data are left where they are, because that member may need them and the mistake can be undone.
+    """
+    for identity in found:
+        if identity is not None and _member_of(identity) != _member_of(asked):
+            raise StorageError(
+                f"{directory} holds the data of {_member_of(identity)}, not of {_member_of(asked)}. Give each member "
+                "a directory of its own."
+            )
+
+
+def _check_mark(path: Path, identity: DataIdentity | None, commit: int, mark: WatermarkRecord) -> None:
+    """Raise ``StorageCorrupt`` unless a database belongs to its watermark, and has every commit up to it.
+
+    ``identity`` and ``commit`` are what the database says. If the two are of different incarnations of one member, some
+    acknowledged data are lost.
+    """
+    if identity is None:
+        raise corrupt(path, "table records: the row that identifies the member is missing")
+    if identity != mark.identity:
+        raise corrupt(
+            path,
+            f"it is of {_member_of(identity)} in incarnation {identity.incarnation:x}, and its watermark is of "
+            f"{_member_of(mark.identity)} in incarnation {mark.identity.incarnation:x}: one of the two is from "
+            "elsewhere",
+        )
+    if commit < mark.commit:
+        raise corrupt(
+            path,
+            f"table records: row {TOTALS} is of commit {commit}, but commit {mark.commit} was acknowledged: "
+            f"the end of {log_of(path).name} is lost",
+        )
+
+
+def _member_of(identity: DataIdentity) -> str:
+    return f"{identity.role} {identity.index} of ensemble {identity.ensemble!r}"
+
+
+class Kind(IntEnum):
+    """The kind of a row, numbered in the order in which an acceptor can replay rows.
+
+    An epoch is joined before anything is accepted in it. Promises come last, because replaying an acceptance sets the
+    promise to *its* ballot. The totals lie beside the newest accepted rows, so that a commit changes few pages.
+    """
+
+    IDENTITY = 0
+    JOINED = 1
+    TRUNCATED = 2
+    ACCEPTED = 3
+    TOTALS = 4
+    PROMISED = 5
+    MANIFEST = 6
+
+
+class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=100):
+    """The member and incarnation that the data belong to."""
+
+    ensemble: str
+    role: Role
+    index: int
+    incarnation: int
+
+
+class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
+    """All that a restart of the ensemble needs when nothing in Ray is left.
+
+    An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
+    """
+
+    name: str
+    ensemble: str
+    secret: bytes
+    #: The ``Config``, encoded apart: the rows stay readable if a later version refuses one of its settings.
+    config: bytes
+    #: When the ensemble was recovered, in seconds of wall time; 0 if it was not. The latest of a name counts.
+    generation: int
+    #: The view of epoch 0.
+    view: View
+    #: The ensembles that it was recovered in place of: a restart ignores their data, readable or not.
+    replaced: tuple[str, ...] = ()
+    #: The minor version of the Python (11 of 3.11) whose compiled code is in the log; 0 if it was not recorded.
+    python: int = 0
+
+
+class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
+    """The number of commits, and the number and sum of checksums (modulo 2**64) of all other rows.
+
+    They show when a row is lost, or has come back from an older state.
+    """
+
+    commit: int
+    rows: int
+    checksums: int
+
+
+#: What an acceptor gives to its storage.
+Stored = Union[Record, Manifest]
+Content = Union[Stored, DataIdentity, Totals]
+
+
+class Key(NamedTuple):
+    """A row's place: by slot before epoch, so that truncation deletes rows from one end."""
+
+    kind: int
+    slot: int = 0
+    epoch: int = 0
+
+    def __str__(self) -> str:
+        name = Kind(self.kind).name.lower() if self.kind in tuple(Kind) else f"kind {self.kind}"
+        return f"{name} (slot {self.slot}, epoch {self.epoch})"
+
+
+class Row(msgspec.Struct, frozen=True, gc=False):
+    """One row, as stored.
+
+    The content is the record as MessagePack, which implies the record's table (its tag) and key. So a row whose key
+    does not match its content was moved. The checksum covers the content.
+    """
+
+    kind: int
+    slot: int
+    epoch: int
+    checksum: int
+    content: bytes
+
+    def key(self) -> tuple[int, int, int]:
+        """Return the fields of the row's ``Key``."""
+        return self.kind, self.slot, self.epoch
+
+
+#: The kinds of every commit, as plain numbers, which are quicker to look up and to give to SQLite.
+_ACCEPTED = int(Kind.ACCEPTED)
+TOTALS = Key(int(Kind.TOTALS))
+_KEYS: dict[type[Content], Callable[[Any], tuple[int, int, int]]] = {
+    Accepted: lambda record: (_ACCEPTED, record.pvalue.slot, record.epoch),
+    Promised: lambda record: Key(Kind.PROMISED, 0, record.epoch),
+    Joined: lambda record: Key(Kind.JOINED, 0, record.view.epoch),
+    Truncated: lambda _: Key(Kind.TRUNCATED),
+    DataIdentity: lambda _: Key(Kind.IDENTITY),
+    Manifest: lambda _: Key(Kind.MANIFEST),
+    Totals: lambda _: TOTALS,
+}
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Content).decode
+
+
+def to_row(content: Content) -> Row:
+    """Return the row of a record."""
+    data = _encode(content)
+    kind, slot, epoch = _key_of(content)
+    return Row(kind, slot, epoch, _checksum(data), data)
+
+
+def from_row(row: Row) -> Content:
+    """Return the record in a row. Raise ``ValueError``, which says what is wrong, if it is not as it was written."""
+    try:
+        checksum = _checksum(row.content)
+    except TypeError as error:
+        raise ValueError("its content is not bytes") from error
+    if checksum != row.checksum:
+        raise ValueError("its checksum does not match its content")
+    try:
+        content: Content = _decode(row.content)
+    except msgspec.MsgspecError as error:
+        raise ValueError(f"its content is not a record of this version: {error}") from error
+    if _key_of(content) != row.key():
+        raise ValueError(f"it is where {Key(*_key_of(content))} was written")
+    return content
+
+
+def _key_of(content: Content) -> tuple[int, int, int]:
+    return _KEYS[type(content)](content)
+
+
+def _checksum(data: bytes) -> int:
+    checksum: int = _SIGNED.unpack(_hash(data))[0]
+    return checksum
+
+
+def _hash(data: bytes) -> bytes:
+    """Return 8 bytes of BLAKE2b, which take a microsecond for a small row.
+
+    It is not linear, unlike a CRC. So related errors in a row, its checksum and the sum of all checksums do not cancel
+    out.
+    """
+    state = _EMPTY_HASH.copy()
+    state.update(data)
+    return state.digest()
+
+
+_encode_identity = msgspec.msgpack.Encoder().encode
+_decode_identity = msgspec.msgpack.Decoder(DataIdentity).decode
+
+
+class WatermarkRecord(NamedTuple):
+    """The content of a watermark file."""
+
+    commit: int
+    identity: DataIdentity
+
+
+def read_watermark(directory: Path) -> WatermarkRecord | None:
+    """Return what the watermark says, None if there is none. Raise ``StorageCorrupt`` if it is damaged."""
+    path = directory / WATERMARK_FILE
+    try:
+        data = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    if len(content) <= _NUMBER.size or _hash(content) != checksum:
+        raise StorageCorrupt(
+            f"{path}: its {len(data)} bytes are not a valid watermark (commit number, member, checksum)."
+        )
+    try:
+        return WatermarkRecord(_NUMBER.unpack_from(content)[0], _decode_identity(content[_NUMBER.size :]))
+    except msgspec.MsgspecError as error:
+        raise StorageCorrupt(f"{path}: its member record cannot be decoded: {error}") from error
+
+
+class Watermark:
+    """The number of the last commit, and whose data they are, in a file beside the database; open for writing.
+
+    A database whose log was lost or cut reads as a sound but older database, which only another file can show. The
+    watermark is overwritten after each commit, mostly **without an fsync**, which would double the cost. So it never
+    says more than is durable. It is exact if only the process dies, and some seconds old after a power failure. A log
+    that is lost as a whole is found even then, because the first commit of every new log syncs the watermark. 0 means
+    that nothing was acknowledged yet.
+
+    A sound database of another member or incarnation may well have more commits, so the watermark names the identity of
+    its database. It is written first, so that the two agree whenever a process dies.
+    """
+
+    def __init__(self, directory: Path, identity: DataIdentity) -> None:
+        self._identity = _encode_identity(identity)
+        self._descriptor = os.open(directory / WATERMARK_FILE, os.O_WRONLY)
+
+    @staticmethod
+    def create(directory: Path, identity: DataIdentity) -> None:
+        """Make the file, durably, with nothing acknowledged yet."""
+        path = directory / WATERMARK_FILE
+        replace_file(path, [_encode_watermark(0, _encode_identity(identity))])
+
+    def raise_to(self, commit: int) -> None:
+        """Write that ``commit`` is durable, which it must be."""
+        # Always the same number of bytes, within one disk sector: it is never half written.
+        os.pwrite(self._descriptor, _encode_watermark(commit, self._identity), 0)
+
+    def sync(self) -> None:
+        """Make the number itself durable."""
+        sync(self._descriptor)
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._descriptor)
+
+
+def _encode_watermark(commit: int, identity: bytes) -> bytes:
+    content = _NUMBER.pack(commit) + identity
+    return content + _hash(content)
+
+
+def log_of(path: Path) -> Path:
+    """Return the path of SQLite's write-ahead log, which holds the newest commits."""
+    return path.with_name(path.name + "-wal")
+
+
+def corrupt(path: Path, reason: str) -> StorageCorrupt:
+    """Return the error that names the file, what is wrong with it, and what to do."""
+    return StorageCorrupt(
+        f"{path}: {reason}. Nothing of it is served. Set its directory aside and start the acceptor as a new one: a "
+        "view change lets it in, and the other acceptors have what was decided."
+    )
+
+
+@contextmanager
+def explained(path: Path) -> Iterator[None]:
+    """Turn SQLite's errors into ``StorageFailed`` if the machine is at fault, else into ``StorageCorrupt``."""
+    try:
+        yield
+    except (sqlite3.Error, UnicodeError) as error:  # Some of SQLite's messages quote bytes that are no text.
+        if isinstance(error, sqlite3.OperationalError) and str(error).startswith(_MACHINE):
+            raise StorageFailed(f"{path}: {error}. Fix the disk or its permissions, then start again.") from error
+        raise corrupt(path, f"SQLite cannot read it: {error}") from error
+
+
+def remove(path: Path) -> None:
+    """Remove a database that never held anything."""
+    for file in (path, log_of(path), _index_of(path), path.with_name(path.name + "-journal")):
+        file.unlink(missing_ok=True)
+
+
+def sound_rows(path: Path) -> Iterator[Row]:
+    """Check the database as SQLite can, and yield every row in the order of keys.
+
+    It changes nothing and takes no SQLite lock, so that broken data stay as they were found, and an acceptor that is
+    just starting can open the database.
+
+    Raises ``StorageCorrupt`` if the file is no sound database of this version.
+    """
+    size_bytes = path.stat().st_size if path.exists() else 0
+    if size_bytes < _PAGE_BYTES:  # SQLite would create a new one, and drop the log.
+        raise corrupt(path, f"it is gone, or cut to {size_bytes} bytes, though commits were acknowledged")
+    with explained(path):
+        connection = sqlite3.connect(f"{path.absolute().as_uri()}?{_READ_ONLY}", uri=True, isolation_level=None)
+        try:
+            connection.execute("PRAGMA locking_mode=EXCLUSIVE")  # Keeps the index of the log in memory.
+            _check(path, connection)
+            yield from _rows(connection)
+        finally:
+            connection.close()
+
+
+class Database:
+    """The rows of one acceptor in SQLite, for reading and writing, by one thread at a time.
+
+    A commit that has returned is on disk:
+
+    - SQLite runs with a write-ahead log and one fsync a commit. Every setting is read back, because SQLite silently
+      ignores what it cannot do.
+    - **Checkpoints are run from here**, and their first error is final. SQLite's own checkpoints swallow errors and try
+      again, but the next fsync may succeed without the data (Rule P2).
+    - Opening moves the whole log into the database before anything is served, because what an earlier process wrote may
+      be only in the kernel's cache.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open the database, or create it with no rows."""
+        self._path = path
+        self._log_pages = 0
+        is_new = not path.exists()
+        self._connection = sqlite3.connect(
+            str(path), isolation_level=None, check_same_thread=False, cached_statements=2 * _ROWS_AT_ONCE
+        )
+        try:
+            with explained(path):
+                self._set((*_FIXED_SETTINGS, *_SETTINGS) if is_new else _SETTINGS)
+                if is_new:
+                    self._connection.execute(_SCHEMA)
+                self._checkpoint("TRUNCATE")
+            sync_directory(path.parent)  # The log's name must be durable as well.
+        except BaseException:
+            self._connection.close()
+            raise
+
+    def _set(self, settings: Sequence[tuple[str, str | int, str | int]]) -> None:
+        for name, value, expected in settings:
+            self._connection.execute(f"PRAGMA {name}={value}").fetchall()
+            taken = _ask(self._connection, name)
+            if taken != expected:
+                raise StorageFailed(
+                    f"{self._path}: SQLite {sqlite3.sqlite_version} answers {taken!r} to {name}={value}, not "
+                    f"{expected!r}. Use a local file system, or another SQLite."
+                )
+
+    def rows(self) -> Iterator[Row]:
+        """Return every row, in the order of keys."""
+        with explained(self._path):
+            yield from _rows(self._connection)
+
+    def checksum_of(self, key: tuple[int, int, int]) -> int | None:
+        """Return the checksum of a row, None if there is no such row."""
+        query = "SELECT checksum FROM records WHERE kind=? AND slot=? AND epoch=?"
+        found: tuple[int] | None = self._connection.execute(query, key).fetchone()
+        return None if found is None else found[0]
+
+    def write(self, rows: Sequence[Row]) -> None:
+        """Insert or replace rows, all or none; durable on return unless inside of ``with transaction()``."""
+        columns: list[int | bytes] = []
+        size_bytes = 0
+        for row in rows:
+            columns += row.kind, row.slot, row.epoch, row.checksum, row.content
+            size_bytes += len(row.content)
+        self._log_pages += 2 + len(rows) // _ROWS_A_PAGE + size_bytes // _PAGE_BYTES
+        if 0 < len(rows) <= _ROWS_AT_ONCE:
+            self._connection.execute(_upsert_statement(len(rows)), columns)
+            return
+        with self.transaction():
+            for first in range(0, len(columns), _COLUMNS * _ROWS_AT_ONCE):
+                some = columns[first : first + _COLUMNS * _ROWS_AT_ONCE]
+                self._connection.execute(_upsert_statement(len(some) // _COLUMNS), some)
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Make everything inside one commit, durable at the end. An inner one is part of the outer one."""
+        if self._connection.in_transaction:
+            yield
+            return
+        self._connection.execute("BEGIN IMMEDIATE")
+        yield  # After an error the storage can only be closed, which rolls back.
+        self._connection.execute("COMMIT")
+
+    def oldest(self, kind: Kind, below: tuple[int, int], limit: int) -> list[tuple[int, int, int, int]]:
+        """Return slot, epoch, checksum and size in bytes of the first rows of a kind whose (slot, epoch) is below."""
+        query = (
+            "SELECT slot, epoch, checksum, length(content) FROM records "
+            "WHERE kind=? AND (slot, epoch) < (?, ?) ORDER BY slot, epoch LIMIT ?"
+        )
+        return self._connection.execute(query, (kind, *below, limit)).fetchall()
+
+    def delete(self, kind: Kind, through: tuple[int, int], rows: int) -> None:
+        """Delete the rows of a kind up to and including this (slot, epoch); ``rows`` is their number."""
+        self._log_pages += rows // _ROWS_A_PAGE
+        self._connection.execute("DELETE FROM records WHERE kind=? AND (slot, epoch) <= (?, ?)", (kind, *through))
+
+    def give_back(self) -> bool:
+        """Give some pages back to the file system if most are unused, and return whether there may be more to give."""
+        unused, pages = (int(_ask(self._connection, name)) for name in ("freelist_count", "page_count"))
+        if unused < _SPARE_PAGES or 2 * unused < pages:
+            return False
+        self._log_pages += _PAGES_GIVEN_BACK
+        # One by one: the statement gives no rows, so execute() would stop after the first page.
+        for _ in range(_PAGES_GIVEN_BACK):
+            self._connection.execute("PRAGMA incremental_vacuum(1)")
+        return True
+
+    def checkpoint_if_due(self) -> bool:
+        """Move the log into the database if it has become long, and return whether it had."""
+        if self._log_pages < _CHECKPOINT_PAGES:
+            return False
+        self._checkpoint("PASSIVE")
+        return True
+
+    def _checkpoint(self, mode: str) -> None:
+        is_busy, pages, moved = self._connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+        if is_busy or pages != moved:
+            raise StorageFailed(f"{self._path}: only {moved} of {pages} pages of the log reached the database.")
+        self._log_pages = 0
+
+    def close(self) -> None:
+        """Close the database. What was committed is durable with or without this."""
+        self._connection.close()
+
+
+def _index_of(path: Path) -> Path:
+    """Return the path of the index of the log, a cache that connections share."""
+    return path.with_name(path.name + "-shm")
+
+
+def _check(path: Path, connection: sqlite3.Connection) -> None:
+    verdict = _ask(connection, "quick_check(1)")
+    if verdict != "ok":
+        raise corrupt(path, f"SQLite finds it malformed: {' '.join(str(verdict).split())}")
+    for name, _, expected in _FIXED_SETTINGS:
+        if _ask(connection, name) != expected:
+            raise corrupt(path, f"its {name} is {_ask(connection, name)!r}, not {expected!r}")
+    schema = connection.execute("SELECT type, name, sql FROM sqlite_master").fetchall()
+    if schema != [("table", "records", _SCHEMA)]:
+        raise corrupt(path, f"its tables are not those of this version: {schema!r:.300}")
+
+
+def _rows(connection: sqlite3.Connection) -> Iterator[Row]:
+    query = "SELECT kind, slot, epoch, checksum, content FROM records ORDER BY kind, slot, epoch"
+    return starmap(Row, connection.execute(query))
+
+
+def _ask(connection: sqlite3.Connection, name: str) -> str | int:
+    value: str | int = connection.execute(f"PRAGMA {name}").fetchone()[0]
+    return value
+
+
+@functools.cache
+def _upsert_statement(rows: int) -> str:
+    return "INSERT OR REPLACE INTO records VALUES " + ", ".join(["(?, ?, ?, ?, ?)"] * rows)

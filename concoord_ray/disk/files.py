@@ -1,0 +1,511 @@
+"""A member's files on disk: durable writes, data directories that one process locks, and snapshot files.
+
+A file's content is durable after its own fsync, and its name only after an fsync of its directory.
+
+Ray may restart a member whose old process is still running and has its directory locked. That matters where nodes share
+a file system, or one machine has several Ray nodes. The new process then begins a directory with the next number, from
+2 on, as it would on an empty disk. It looks now and then whether a locked directory has become free. So a member may
+have several directories. Of those that are free, the one whose data have come furthest is used.
+
+A replica starts from a **snapshot file**, and a backup is one.
+A file is there as a whole or not at all, and is used only if every byte is as written. Its header has a checksum of its
+own. A damaged file is renamed to ``*.corrupt``, and the snapshot before it is tried: it is just as valid, and only
+leaves more of the log to execute.
+
+A **seed** is the snapshot that an ensemble is to begin with, written before its first view is decided. That start may
+fail, so a seed alone does not show that the ensemble ever ran. Once the view is decided, the replica renames the seed
+to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble's manifest.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import re
+import secrets
+import shutil
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from hashlib import blake2b
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError, StorageFailed
+
+if TYPE_CHECKING:
+    from concoord_ray.protocol.chunks import ChunkedBytes
+
+logger = logging.getLogger(__name__)
+
+LOCK_NAME = "lock"
+#: An empty file that a replica creates once the first view is decided.
+HAS_BEGUN = "executing"
+#: How long to wait while other processes have all directories: one that was told to end may take a moment.
+_PATIENCE_S = 2.0
+_LOOK_AGAIN_S = 0.1
+
+
+_MAGIC = b"concoord"
+FILE_FORMAT = 1
+#: Magic, format and length of the header. Then follow the checksum of these and the header, and the header itself.
+_PREAMBLE = struct.Struct(">8sHH")
+_CHECKSUM_BYTES = 8
+_DIGEST_BYTES = 32
+_BLOCK_BYTES = 1 << 20
+_NAME = re.compile(r"(?:snapshot|seed)-\d{20}")
+_SEED = "seed-"
+#: The end of the name of files that are set aside, and how many of them are kept.
+_ASIDE = ".corrupt"
+_KEPT_ASIDE = 4
+
+
+@contextmanager
+def machine_faults(place: Path) -> Iterator[None]:
+    """Turn an ``OSError`` into a ``StorageFailed`` that names the place."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(f"{place}: {error}. Fix the disk or its permissions, then start again.") from error
+
+
+def sync(descriptor: int) -> None:
+    """Return once what was written to the open file is on disk."""
+    if sys.platform == "darwin":
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync leaves it in the drive's cache there.
+    else:
+        os.fsync(descriptor)
+
+
+def sync_directory(directory: Path) -> None:
+    """Make the names in a directory durable."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def make_directory(directory: Path) -> None:
+    """Create a directory and its parents, durably; no error if it exists.
+
+    An existing directory may have been made just now, by a process that has not synced its name yet or died before it
+    did. So those names are synced too, as far up as this user could have made the directories.
+    """
+    if directory.is_dir() and not _could_be_new(directory):
+        return
+    make_directory(directory.parent)
+    directory.mkdir(mode=0o700, exist_ok=True)  # It will have the ensemble's secret.
+    sync_directory(directory.parent)
+
+
+def _could_be_new(directory: Path) -> bool:
+    """Return whether this user could have made the directory, which is never so for a mount point."""
+    above = directory.parent
+    return os.access(above, os.R_OK | os.W_OK) and not os.path.ismount(directory)
+
+
+def replace_file(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
+    """Write a file that is there as a whole or not at all. A crash may leave a partial ``path.*.tmp``.
+
+    Several processes and threads may do so at once: the last one wins.
+    """
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.{secrets.token_hex(4)}.tmp")
+    try:
+        with temporary.open("wb") as file:
+            for piece in pieces:
+                file.write(piece)
+            file.flush()
+            sync(file.fileno())
+        temporary.replace(path)
+        sync_directory(path.parent)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+# Data directories.
+
+
+def is_locked(directory: Path) -> bool:
+    """Return whether a process has the directory; False if there is none. Changes nothing.
+
+    It takes a shared lock for a moment. A process that opens the directory just then tries again.
+    """
+    try:
+        descriptor = os.open(directory / LOCK_NAME, os.O_RDONLY)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+class DirectoryLock:
+    """A directory that belongs to this object until ``release``, or until this process dies in any way."""
+
+    def __init__(self, directory: Path) -> None:
+        """Lock the directory. Raise ``StorageBusy`` if another process, or another object of this one, has it."""
+        path = directory / LOCK_NAME
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+        try:
+            self._claim(path)
+        except BaseException:
+            self.release()
+            raise
+
+    def _claim(self, path: Path) -> None:
+        try:
+            # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
+            # closed.
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
+            raise StorageBusy(
+                f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
+                "End that process, or give this one a directory of its own."
+            ) from error
+        if not (path.exists() and os.path.samestat(os.fstat(self._descriptor), path.stat())):
+            raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
+        os.ftruncate(self._descriptor, 0)
+        os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+
+    def release(self) -> None:
+        """Unlock the directory."""
+        os.close(self._descriptor)
+
+
+class Opened(Protocol):
+    """The data in one directory."""
+
+    @property
+    def reach(self) -> int:
+        """The progress of the data, -1 if nothing has happened."""
+
+    def close(self) -> None:
+        """Close the data, and unlock their directory."""
+
+
+T = TypeVar("T", bound=Opened)
+
+
+class DataDirectory(NamedTuple):
+    """A directory of a member; the first has number 1."""
+
+    number: int
+    directory: Path
+
+
+def directory_of(storage: str, name: str, ensemble: str) -> Path:
+    """Return where a node keeps everything of an ensemble."""
+    return Path(storage, name, ensemble)
+
+
+def places_of(directory: Path) -> list[DataDirectory]:
+    """Return all directories of a member, of which the first is ``directory``, which may not exist yet."""
+    prefix = f"{directory.name}."
+    beside = directory.parent.glob(f"{prefix}*") if directory.parent.is_dir() else ()
+    numbers = [(path.name.removeprefix(prefix), path) for path in beside]
+    more = [DataDirectory(int(number), path) for number, path in numbers if number.isdigit()]
+    return [DataDirectory(1, directory), *sorted(more)]
+
+
+def taken(directory: Path, mine: Path) -> list[Path]:
+    """Return those of the member's directories that other processes have; this one has ``mine``."""
+    return [place for _, place in places_of(directory) if place != mine and is_locked(place)]
+
+
+def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
+    """Open the free directory whose data have come furthest, or begin a new one if other processes have all of them.
+
+    Raises what ``opener`` does, except ``StorageBusy``.
+    """
+    until_s = time.monotonic() + patience_s
+    while (found := _open_free(places_of(directory), opener)) is None:
+        if time.monotonic() >= until_s:
+            fresh = directory.with_name(f"{directory.name}.{places_of(directory)[-1].number + 1}")
+            logger.warning("other processes have every directory of this member; it starts with %s", fresh)
+            return opener(fresh)
+        time.sleep(_LOOK_AGAIN_S)
+    return found
+
+
+def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
+    """Open the free directory whose data have come furthest, None if there is none."""
+    best: T | None = None
+    with ExitStack() as opened:
+        for _, directory in reversed(places):  # Of equals, the latest.
+            try:
+                found = opener(directory)
+            except StorageBusy:
+                continue
+            if best is None or found.reach > best.reach:
+                opened.close()
+                best = found
+                opened.callback(best.close)
+            else:
+                found.close()
+        opened.pop_all()
+    return best
+
+
+# Snapshot files.
+
+
+class FileHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it."""
+
+    ensemble: str
+    slot: int
+    python: int
+    length_bytes: int
+    digest: bytes
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(FileHeader).decode
+
+
+def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> None:
+    """Write a snapshot of an ensemble at a slot, durably, in place of any file of that name.
+
+    Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
+    """
+    pieces = [data] if isinstance(data, bytes) else data.pieces
+    digest = _digest(pieces, _DIGEST_BYTES)
+    encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), digest))
+    preamble = _PREAMBLE.pack(_MAGIC, FILE_FORMAT, len(encoded))
+    checksum = _digest((preamble, encoded), _CHECKSUM_BYTES)
+    with machine_faults(path):
+        replace_file(path, _blocks((preamble, checksum, encoded, *pieces)))
+
+
+def checked_target(path: str | Path) -> Path:
+    """Return the path of a backup to be written. Raise ConfigurationError now if no file can be written there."""
+    if not isinstance(path, (str, Path)):
+        raise ConfigurationError(f"path={path!r}: give the path of the file to write.")
+    target = Path(path)
+    if target.exists() and not target.is_file():
+        what = "a directory" if target.is_dir() else "no ordinary file"
+        raise ConfigurationError(f"path={str(path)!r}: this is {what}. Give the path of the file to write.")
+    if not target.parent.is_dir():
+        raise ConfigurationError(
+            f"path={str(path)!r}: there is no directory {target.parent} on this machine. Create it."
+        )
+    if not os.access(target.parent, os.W_OK | os.X_OK):
+        raise ConfigurationError(f"path={str(path)!r}: this process may not write to the directory {target.parent}.")
+    return target
+
+
+def read_file(path: Path) -> tuple[FileHeader, bytes]:
+    """Read a snapshot.
+
+    Raises ``StorageCorrupt`` unless every byte is as written, ``StorageError`` if another version of concoord_ray wrote
+    it, ``StorageFailed`` if it cannot be read.
+    """
+    with machine_faults(path), path.open("rb") as file:
+        header = _read_header(path, file)
+        data = file.read(header.length_bytes)
+    _check_content(path, header, _digest((data,), _DIGEST_BYTES))
+    return header, data
+
+
+def verify_snapshot(path: Path, until_s: float) -> None:
+    """Raise what a replica that starts from this file would, without keeping the content in memory.
+
+    What has not been read by ``until_s`` of the monotonic clock is taken to be sound.
+    """
+    state = blake2b(digest_size=_DIGEST_BYTES)
+    with machine_faults(path), path.open("rb") as file:
+        header = _read_header(path, file)
+        _check_name(path, header)
+        while block := file.read(_BLOCK_BYTES):
+            state.update(block)
+            if time.monotonic() > until_s:
+                return
+    _check_content(path, header, state.digest())
+
+
+def newest_first(directory: Path) -> list[Path]:
+    """Return the snapshots in a replica's directory, sound or not, with seeds."""
+    found = (path for path in directory.iterdir() if _NAME.fullmatch(path.name))
+    return sorted(found, key=slot_of, reverse=True)
+
+
+def slot_of(path: Path) -> int:
+    """Return the slot in the name of a snapshot."""
+    return int(path.name.partition("-")[2])
+
+
+def is_seed(path: Path) -> bool:
+    """Return whether the file is a seed."""
+    return path.name.startswith(_SEED)
+
+
+def _read_header(path: Path, file: BinaryIO) -> FileHeader:
+    preamble = file.read(_PREAMBLE.size)
+    if len(preamble) < _PREAMBLE.size or not preamble.startswith(_MAGIC):
+        raise _corrupt(path, "it does not start with a snapshot header")
+    _, version, header_bytes = _PREAMBLE.unpack(preamble)
+    checksum, encoded = file.read(_CHECKSUM_BYTES), file.read(header_bytes)
+    if _digest((preamble, encoded), _CHECKSUM_BYTES) != checksum:
+        raise _corrupt(path, "its header does not match the header's checksum")
+    if version != FILE_FORMAT:
+        raise StorageError(f"{path} is of format {version}, not {FILE_FORMAT}: read it with the version that wrote it.")
+    header = _decode(encoded)
+    length_bytes = path.stat().st_size - file.tell()
+    if length_bytes != header.length_bytes:
+        raise _corrupt(path, f"it holds {length_bytes} bytes of {header.length_bytes}")
+    return header
+
+
+def _check_content(path: Path, header: FileHeader, digest: bytes) -> None:
+    if digest != header.digest:
+        raise _corrupt(path, "its content does not match the checksum")
+
+
+def _check_name(path: Path, header: FileHeader) -> None:
+    if slot_of(path) != header.slot:
+        raise _corrupt(path, f"it holds the snapshot of slot {header.slot}")
+
+
+class SnapshotFiles:
+    """The newest snapshots of one replica. The directory belongs to this process, and to one thread at a time."""
+
+    def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
+        """Create or open the directory, and remove partial files that a crash has left.
+
+        Raises ``StorageBusy`` if another process has it, ``StorageFailed`` if the machine is at fault.
+        """
+        if keep < 1:
+            raise ConfigurationError(f"keep={keep}: keep at least one snapshot.")
+        self._directory = directory
+        self._ensemble = ensemble
+        self._keep = keep
+        with machine_faults(directory), ExitStack() as opened:
+            make_directory(directory)
+            self._lock = DirectoryLock(directory)
+            opened.callback(self._lock.release)
+            for partial in (*directory.glob("snapshot-*.tmp"), *directory.glob(f"{_SEED}*.tmp")):
+                partial.unlink()
+            sync_directory(directory)  # An earlier process may have died before it did.
+            opened.pop_all()
+
+    @property
+    def directory(self) -> Path:
+        """The directory of the files."""
+        return self._directory
+
+    @property
+    def reach(self) -> int:
+        """The slot of the newest snapshot, sound or not, -1 if there is none."""
+        return max(map(slot_of, self._newest_first()[:1]), default=-1)
+
+    def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
+        """Write the snapshot at ``slot``, durably, and delete the oldest beyond ``keep``. Raises ``StorageFailed``."""
+        path = self._directory / f"snapshot-{slot:020}"
+        write_file(path, data, ensemble=self._ensemble, slot=slot)
+        with machine_faults(self._directory):
+            for old in self._newest_first()[self._keep :]:
+                old.unlink()
+        return path
+
+    def write_seed(self, slot: int, data: bytes) -> None:
+        """Write the snapshot that the ensemble is to begin with, durably. Raises ``StorageFailed``."""
+        write_file(self._directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
+
+    def adopt_seed(self) -> None:
+        """Rename the seed to an ordinary snapshot, since the ensemble has begun. Raises ``StorageFailed``."""
+        with machine_faults(self._directory):
+            for path in filter(is_seed, self._newest_first()):
+                path.rename(path.with_name(f"snapshot-{slot_of(path):020}"))
+                sync_directory(self._directory)
+
+    def newest(self) -> tuple[int, bytes] | None:
+        """Return slot and content of the newest sound snapshot, None if there is none.
+
+        Raises ``StorageError`` if it is another ensemble's, or was written by another Python version.
+        """
+        for path in self._newest_first():
+            try:
+                header, data = read_file(path)
+                _check_name(path, header)
+            except StorageCorrupt as error:
+                aside = self._set_aside(path)
+                logger.warning("%s It is now %s; the snapshot before it is tried.", error, aside.name)
+            else:
+                self._refuse_strangers(path, header)
+                return header.slot, data
+        return None
+
+    def preserve_newest(self, prefix: str) -> None:
+        """Copy the newest snapshot, if there is one, to a file that is never removed."""
+        with machine_faults(self.directory):
+            for path in newest_first(self.directory)[:1]:
+                if not (kept := self.directory / f"{prefix}-{slot_of(path)}").exists():
+                    shutil.copyfile(path, kept)
+
+    def set_all_aside(self) -> None:
+        """Set all snapshots aside, because their state may be wrong."""
+        for path in reversed(self._newest_first()):
+            self._set_aside(path)
+
+    def close(self) -> None:
+        """Unlock the directory."""
+        self._lock.release()
+
+    def _newest_first(self) -> list[Path]:
+        return newest_first(self._directory)
+
+    def _set_aside(self, path: Path) -> Path:
+        aside = path.with_name(path.name + _ASIDE)
+        with machine_faults(path):
+            path.rename(aside)
+            for old in sorted(self._directory.glob(f"snapshot-*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
+                old.unlink()
+            sync_directory(self._directory)
+        return aside
+
+    def _refuse_strangers(self, path: Path, header: FileHeader) -> None:
+        if header.ensemble != self._ensemble:
+            raise StorageError(
+                f"{path} is of ensemble {header.ensemble!r}, not of {self._ensemble!r}. "
+                "Give each ensemble a directory of its own."
+            )
+        if header.python != sys.version_info.minor:
+            raise StorageError(
+                f"{path} was written by Python 3.{header.python}; the log may hold code for that version alone, and "
+                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had. To change it, "
+                f"take a backup there, and recover from the backup here."
+            )
+
+
+def _renamed_at(path: Path) -> tuple[int, str]:
+    return path.stat().st_ctime_ns, path.name
+
+
+def _blocks(pieces: Iterable[bytes]) -> Iterator[memoryview]:
+    for piece in pieces:
+        with memoryview(piece) as view:
+            for begin in range(0, len(view), _BLOCK_BYTES):
+                yield view[begin : begin + _BLOCK_BYTES]
+
+
+def _digest(pieces: Iterable[bytes], size_bytes: int) -> bytes:
+    state = blake2b(digest_size=size_bytes)
+    for piece in pieces:
+        state.update(piece)
+    return state.digest()
+
+
+def _corrupt(path: Path, reason: str) -> StorageCorrupt:
+    return StorageCorrupt(f"{path}: {reason}. It is not used; take an older one, or a peer's.")

@@ -1,0 +1,108 @@
+"""Turn a replica's requests into calls of the state machine, and exceptions into faults."""
+
+from __future__ import annotations
+
+import gc
+import time
+import traceback
+from collections.abc import Callable
+
+from concoord_ray.config import Config
+from concoord_ray.machine.quarantine import CannotExecute
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
+from concoord_ray.protocol.jobs import (
+    PIECE_BYTES,
+    Execute,
+    Executed,
+    ExecutorRequest,
+    ExecutorResponse,
+    Piece,
+    RequestFailed,
+    Restore,
+    Save,
+    Saved,
+)
+from concoord_ray.protocol.marker import MARKER, mark
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable
+from concoord_ray.runtime.introspection import said
+
+#: A job ends after the slot that passes this time, so that its replies leave and no crash makes it run again.
+_JOB_S = 0.25
+
+
+class RequestHandler:
+    """Handles all requests but ``Fork``, on one executor. The simulator runs it without a process."""
+
+    def __init__(self, ensemble: str, config: Config, generation: int) -> None:
+        self.executor = StateMachine(ensemble, config, generation=generation)
+        self._pieces: list[bytes] = []
+
+    def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
+        """Handle a request, and pass its responses to ``respond``."""
+        try:
+            if type(request) is Execute:
+                respond(self._execute(request))
+            elif type(request) is Piece:
+                self._pieces.append(request.data)
+            elif type(request) is Restore:
+                respond(self._restore(request))
+            elif type(request) is Save:
+                self._save(request, respond)
+        except BaseException as error:  # User code may raise anything, also where no call can take it as its result.
+            respond(RequestFailed(_fault_of(error)))
+
+    def _execute(self, job: Execute) -> Executed:
+        executor, applied, until_s = self.executor, None, time.monotonic() + _JOB_S
+        replies: list[Reply | None] = []
+        end = executor.next_slot + len(job.values)
+        if job.keeps_garbage:
+            gc.freeze()
+            gc.disable()
+        for value in job.values:
+            executor.apply_batch(executor.next_slot, decode_batch(value), job.verdicts)
+            if executor.next_slot < end and time.monotonic() > until_s:
+                break
+        if job.values:
+            applied = executor.take_applied()
+        MARKER.slot = OUTSIDE_LOG
+        if executor.next_slot == end:
+            for MARKER.entry, reading in enumerate(job.reads):
+                replies.append(executor.read(reading.entry, reading.since_slot))
+        if job.keeps_garbage:
+            gc.freeze()
+            gc.enable()
+        mark(0, "")
+        return Executed(applied, replies)
+
+    def _restore(self, request: Restore) -> Executed:
+        data, self._pieces = ChunkedBytes(self._pieces), []
+        self.executor.restore(data, request.skip)
+        # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
+        # cycle among these objects is never collected.
+        gc.freeze()
+        return Executed(self.executor.take_applied(), [])
+
+    def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
+        executor = self.executor
+        omitted = [each.object_id for each in executor.quarantined if each.object_id in request.unsavable]
+        data = executor.snapshot(executor.stop_sign, omitted)
+        for begin in range(0, len(data), PIECE_BYTES):
+            respond(Piece(data.cut(begin, PIECE_BYTES)))
+        respond(Saved(executor.next_slot, omitted))
+
+
+def _fault_of(error: BaseException) -> Verdict:
+    """Return where an exception has stopped the executor, and who is to blame."""
+    if type(error) is CannotExecute:
+        return error.fault
+    if type(error) is SnapshotFailed:
+        return Verdict((error.object_id,) if error.object_id else (), "__getstate__", str(error))
+    if type(error) is SnapshotUnusable:
+        return Verdict((), "", str(error))
+    at = MARKER.position()
+    if at.object_id and (at.slot, at.entry) == (MARKER.slot, MARKER.entry):
+        return at.fault(f"raised {type(error).__name__}: {said(error)}")
+    return Verdict((), "", "".join(traceback.format_exception(error)))

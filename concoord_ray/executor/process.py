@@ -1,0 +1,148 @@
+"""The executor process: the only process of a replica that runs user code.
+
+It has one thread, so that it is safe to fork, and handles one request of its replica at a time. ``roles.executor_link``
+is the replica's end of the connection, and ``roles.supervisor`` decides what to request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import gc
+import mmap
+import os
+import pickle
+import resource
+import select
+import signal
+import socket
+import struct
+import sys
+import threading
+from typing import Any
+
+import msgspec
+
+from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.jobs import (
+    LENGTH,
+    READ_BYTES,
+    ExecutorRequest,
+    ExecutorResponse,
+    Fork,
+    Forked,
+    Save,
+)
+from concoord_ray.protocol.marker import MARKER, SIZE_BYTES
+
+#: Snapshots have a lower priority than calls.
+_NICENESS = 5
+#: The longest time between the closing of two descriptors of a dying replica.
+_DYING_S = 1.0
+
+
+_decode = msgspec.msgpack.Decoder(ExecutorRequest).decode
+
+
+class _ReplicaLink:
+    """The blocking connection to the replica, and the file in which this process leaves its marker and last words."""
+
+    def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
+        self._socket = socket.socket(fileno=socket_descriptor)
+        self._socket.setblocking(True)
+        self._socket.set_inheritable(False)  # Else a program that user code starts would hide this process's death.
+        self._file = marker_descriptor
+        self._buffer = bytearray()
+        #: The descriptors that came with the last ``Fork``.
+        self._descriptors: tuple[int, ...] = ()
+        self._children: list[int] = []
+        MARKER.memory = mmap.mmap(marker_descriptor, SIZE_BYTES)
+        faulthandler.enable(marker_descriptor, all_threads=False)
+
+    def receive(self) -> ExecutorRequest:
+        """Wait for the next request. Raises EOFError if the replica has closed the connection."""
+        buffer = self._buffer
+        while len(buffer) < LENGTH.size or len(buffer) < (end := LENGTH.size + LENGTH.unpack_from(buffer)[0]):
+            data, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, 64)
+            if not data:
+                raise EOFError
+            if ancillary:
+                self._descriptors = struct.unpack("2i", ancillary[0][2])
+            buffer += data
+        request: ExecutorRequest = _decode(memoryview(buffer)[LENGTH.size : end])
+        del buffer[:end]
+        return request
+
+    def respond(self, response: ExecutorResponse) -> None:
+        """Send a response."""
+        payload = encode_message(response)
+        self._socket.sendall(LENGTH.pack(len(payload)) + payload)
+
+    def leave(self) -> None:
+        """Let go of the socket and the marker, in a child process: they are its parent's."""
+        self._socket.close()
+        MARKER.memory = bytearray(SIZE_BYTES)
+
+    def fork(self) -> _ReplicaLink:
+        """Handle ``Fork``. Returns the connection of the process that it returns in."""
+        self._children = [pid for pid in self._children if not _has_ended(pid)]
+        try:
+            pid = os.fork()
+        except OSError:
+            pid = 0
+        else:
+            if pid == 0:
+                os.close(self._file)
+                return _ReplicaLink(*self._descriptors)
+            self._children.append(pid)
+        for descriptor in self._descriptors:
+            os.close(descriptor)
+        self.respond(Forked(pid, _has_threads()))
+        return self
+
+
+def _has_threads() -> bool:
+    try:
+        return len(os.listdir("/proc/self/task")) > 1
+    except OSError:  # Not Linux: only Python's own are known.
+        return threading.active_count() > 1
+
+
+def _has_ended(pid: int) -> bool:
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] != 0
+    except ChildProcessError:  # SIGCHLD is ignored, as in Ray's workers: the kernel has reaped it.
+        return True
+
+
+def _note_collection(phase: str, _: Any) -> None:
+    MARKER.collecting(is_running=phase == "start")
+
+
+def main(socket_descriptor: int, marker_descriptor: int) -> None:
+    """Serve the replica until it closes the connection. Standard input has the arguments of ``RequestHandler``.
+
+    Standard input then stays open for as long as the replica lives. The first process to see it close kills all the
+    replica's executor processes, which are one process group: another one may be in a method that never ends.
+    """
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.
+        signal.signal(number, signal.SIG_IGN)
+    with contextlib.suppress(EOFError, OSError):
+        handler = RequestHandler(*pickle.load(sys.stdin.buffer))
+        connection = _ReplicaLink(socket_descriptor, marker_descriptor)
+        os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.
+        gc.freeze()
+        gc.callbacks.append(_note_collection)
+        while True:
+            request = connection.receive()
+            if type(request) is Fork:
+                connection = connection.fork()
+                continue
+            if type(request) is Save:
+                os.nice(_NICENESS)
+            handler.handle(request, connection.respond)
+    if select.select([0], [], [], _DYING_S)[0]:
+        os.killpg(0, signal.SIGKILL)
+    os._exit(0)

@@ -1,0 +1,325 @@
+"""Digests, by which replicas notice that they have diverged, and repair the minority.
+
+Every replica sends digests of its replies and state to the leader, which compares them. A replica that a majority of
+all replicas contradicts restores a snapshot of the majority; a contradicted leader steps down first. Without a majority
+the objects that differ are quarantined, and all take over the state of the leader, whose replies the callers have seen.
+
+A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by object
+and method; of each object; and of the rest (sessions, fencing tokens, time). Replicas that executed the same log have
+equal reports. Where they differ, ``compare`` says which replicas are wrong, which methods' replies differ, and
+which objects' states do.
+
+A replica is wrong if it differs from a strict majority of **all** replicas, not only of those that have reported: the
+others could still outvote these.
+
+What ``ReplyDigests`` has gathered since the last report is part of the replicated state: a replica restored from a
+snapshot between two reports has to continue from there.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import functools
+import hashlib
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple, TypeVar
+
+from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.runtime.introspection import address, type_name
+from concoord_ray.runtime.limits import is_out_of_memory
+
+#: Characters of a text that cost as much as one node.
+NODE_LENGTH = 64
+#: Objects that are nested deeper count by their type.
+MAX_DEPTH = 100
+#: A set has no order, so it cannot be sampled. It counts as a whole if it fits into the room that is left (for a set of
+#: plain values: into this multiple of the room), else by its size.
+SET_FACTOR = 16
+#: A dict or deque is sampled among so many of its newest entries. To skip an entry writes to its reference count, which
+#: copies a page that the standby shares: a million entries would pause all calls for up to a second.
+REACH = 10_000
+
+PLAIN = frozenset(map(address, PLAIN_TYPES))
+_NUMBERS = frozenset(map(address, (int, float, bool, type(None))))
+_TEXTS = frozenset(map(address, (str, bytes)))
+#: First byte of each token that is not MessagePack, which never uses it.
+_MARK = b"\xc1"
+
+Instead = Callable[[Any], "list[Any] | None"]
+
+
+_T = TypeVar("_T")
+
+
+def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
+    """Return 16 bytes: equal for equal graphs, different for others, unless they differ only in what was not sampled.
+
+    ``budget`` is the number of nodes to look at; a value is one node, and so are 64 characters of a text. ``seed`` must
+    be the same on all replicas. ``instead`` may return parts for an object to count by, else None. Raises MemoryError
+    if this process has no memory left.
+
+    Pickles cannot be compared: equal values pickle to different bytes. So the graph is walked as a tree, and an object
+    counts by the name of its type and by what a snapshot keeps of it:
+
+    - The order of sequences and dicts counts, that of sets and attributes does not. Floats count by their bits.
+    - Classes, functions and modules count by name, and what cannot be pickled (a generator, a lock) by its type.
+    - Sharing does not count: a replica that executed the log may share a constant of the code with its state, where one
+      that was restored from a snapshot has a copy.
+
+    The only methods of users that run are those that pickle calls, such as ``__getstate__``. If one raises, its object
+    counts by its type.
+
+    A graph with more nodes than the budget is sampled: an object counts by its size and by as many parts as there is
+    room for, beginning at a place that the seed chooses.
+    """
+    walk = _Walk(seed, instead)
+    try:
+        walk.add(value, max(1, budget))
+    except BaseException as error:  # A user's metaclass raised: only that counts, since sets come in any order.
+        if is_out_of_memory(error):
+            raise
+        walk.tokens = [encode_plain(type_name(type(error)))]
+    return hashlib.blake2b(b"".join(walk.tokens), digest_size=16).digest()
+
+
+def spread(seed: int, salt: int, size: int) -> int:
+    """Return a position below ``size``. Seeds that grow by any step reach all positions evenly. (SplitMix64.)"""
+    mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
+    mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
+    mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
+    return ((mixed ^ (mixed >> 31)) * size) >> 64
+
+
+# How to read an object's contents, by the name of its type or of the nearest base. No method of a subclass runs.
+
+
+def _items(base: Any) -> Callable[[Any, int, int], list[Any]]:
+    def cut(value: Any, start: int, stop: int) -> list[Any]:
+        items = base.items(value)
+        return list(chain.from_iterable(islice(reversed(items) if len(items) > REACH else items, start, stop)))
+
+    return cut
+
+
+def _queued(value: Any, start: int, stop: int) -> list[Any]:
+    entries = deque.__reversed__(value) if deque.__len__(value) > REACH else deque.__iter__(value)
+    return list(islice(entries, start, stop))
+
+
+#: Functions that return the length, and the entries from one position to another: the newest first beyond ``REACH``.
+_CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], list[Any]]]] = {
+    "list": (list.__len__, lambda value, start, stop: list.__getitem__(value, slice(start, stop))),
+    "tuple": (tuple.__len__, lambda value, start, stop: list(tuple.__getitem__(value, slice(start, stop)))),
+    "dict": (dict.__len__, _items(dict)),
+    "collections.Counter": (dict.__len__, _items(dict)),
+    "collections.defaultdict": (dict.__len__, _items(dict)),
+    "collections.OrderedDict": (dict.__len__, _items(OrderedDict)),
+    "collections.deque": (deque.__len__, _queued),
+}
+_SETS: dict[str, Any] = {"set": set, "frozenset": frozenset}
+#: Functions that return all items in one dimension.
+_ARRAYS: dict[str, Callable[[Any], Any]] = {
+    "numpy.ndarray": lambda array: array.flat,
+    "torch.Tensor": lambda tensor: tensor.detach().flatten(),
+    # These pickle what a read has cached, too.
+    "numpy.ma.MaskedArray": lambda array: array.data.flat,
+    "pandas._libs.arrays.NDArrayBacked": lambda array: array._ndarray.flat,
+}
+_KNOWN = frozenset({*_CONTAINERS, *_SETS, *_ARRAYS})
+_ITERATORS = frozenset({"builtins", "itertools", "_collections"})
+
+
+class _TypeInfo(NamedTuple):
+    token: bytes
+    #: The nearest base that is in ``_KNOWN`` or has its own ``__reduce__``.
+    base: str
+    reduce: Callable[[Any], Any]
+    #: Names of cached properties, and of the hash that attrs caches. These are not state: a read may have stored one on
+    #: a single replica.
+    cached: frozenset[str]
+
+
+def _kind_of(cls: type, name: str) -> _TypeInfo:
+    bases = [(type_name(base), vars(base)) for base in cls.__mro__]
+    reducers = {address(each): reducer for each, reducer in copyreg.dispatch_table.items()}
+    reduce = reducers.get(address(cls), lambda value: value.__reduce_ex__(4))
+    if hasattr(cls, "__next__") and cls.__module__ in _ITERATORS:
+        name, reduce = "iterator", lambda _: ""  # A restored one may have another type.
+    members = chain.from_iterable(own.items() for _, own in bases)
+    return _TypeInfo(
+        _MARK + encode_plain(name),
+        next((base for base, _ in bases if base in _SETS), None)  # Its own ``__reduce__`` may list it in any order.
+        or next(base for base, own in bases if base in _KNOWN or "__reduce__" in own or "__reduce_ex__" in own),
+        reduce,
+        frozenset(member for member, value in members if issubclass(type(value), functools.cached_property))
+        | {"_attrs_cached_hash"},
+    )
+
+
+_BUILTIN = {address(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple, dict, set, frozenset)}
+
+
+def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
+    """Return names and values in the order of the names; a state of another form as it is."""
+    if state is None:
+        return []
+    if type(state) is tuple and len(state) == 2 and type(state[1]) is dict:  # Attributes and slots.
+        return [*_attributes(state[0], kind), *_attributes(state[1], kind)]
+    if type(state) is not dict or any(type(name) is not str for name in state):
+        return [state]
+    names = sorted(state.keys() - kind.cached)
+    return names and [" ".join(names), *map(state.__getitem__, names)]
+
+
+def _plain(value: Any) -> bytes:
+    """Return the token of a value of one of ``PLAIN_TYPES``."""
+    try:
+        return encode_plain(value)
+    except OverflowError:  # An int of more than 64 bits.
+        return _MARK + b"i" + encode_plain(value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
+    except UnicodeEncodeError:
+        return _MARK + b"s" + encode_plain(value.encode("utf-8", "surrogatepass"))
+
+
+def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
+    return types.issuperset(map(address, map(type, values)))
+
+
+class _Walk:
+    """One walk over one graph."""
+
+    def __init__(self, seed: int, instead: Instead) -> None:
+        self.tokens: list[bytes] = []
+        self._seed = seed
+        self._instead = instead
+        self._kinds = _BUILTIN.copy()
+        #: The depth of each object that is being walked.
+        self._open: dict[int, int] = {}
+
+    def add(self, value: Any, room: int) -> int:
+        """Add the tokens of a value. Returns the nodes that it took: at most ``room``, which is at least one."""
+        if address(type(value)) in PLAIN:
+            return self._add_plain(value, room)
+        at, depth = address(value), len(self._open)
+        if at in self._open:  # A cycle.
+            self.tokens.append(_MARK + b"^" + encode_plain(depth - self._open[at]))
+            return 1
+        cls, left = type(value), room - 1
+        kind = self._kinds.get(address(cls))
+        if kind is None:
+            (name,) = self._instead(cls) or (type_name(cls),)
+            kind = self._kinds[address(cls)] = _kind_of(cls, name)
+        self.tokens.append(kind.token)
+        if depth == MAX_DEPTH:
+            return 1
+        self._open[at] = depth
+        instead = self._instead(value)
+        if instead is not None:
+            left -= self._add_entries("list", instead, left)
+        elif address(cls) in _BUILTIN:
+            left -= self._add_entries(kind.base, value, left)
+        else:
+            is_container = kind.base in _CONTAINERS or kind.base in _SETS
+            left -= self._add_entries("list", self._state(value, kind, left), left // 2 if is_container else left)
+            if is_container:
+                left -= self._add_entries(kind.base, value, left)
+        del self._open[at]
+        return room - left
+
+    def _state(self, value: Any, kind: _TypeInfo, room: int) -> list[Any]:
+        """Return what a snapshot keeps of an object, but for the entries of a container."""
+        cls = type(value)
+        try:
+            if issubclass(cls, type):
+                return [type_name(value)]
+            if issubclass(cls, FunctionType):
+                return [value.__module__, value.__qualname__]
+            if issubclass(cls, ModuleType):
+                return [value.__name__]
+            if issubclass(cls, enum.Enum):
+                return [value._name_ or value._value_]
+            if kind.base in _ARRAYS:
+                items = _ARRAYS[kind.base](value)
+                sample = self._sample(len(items), room, lambda start, stop: items[start:stop].tolist())
+                return [str(value.dtype), *value.shape, sample]
+            if kind.base in _KNOWN:  # Python 3.10 has no object.__getstate__.
+                return _attributes(getattr(cls, "__getstate__", vars)(value), kind)
+            reduced = kind.reduce(value)
+            if isinstance(reduced, str):
+                return [reduced]
+            function, args, state, *entries = (*reduced, None, None, None)[:5]
+            made = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
+            return [*made, *_attributes(state, kind), *(list(each) for each in entries if each is not None)]
+        except BaseException as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            return []
+
+    def _sample(self, size: int, room: int, cut: Callable[[int, int], Any]) -> Any:
+        """Return as many of ``size`` entries as there is room for. After the last one follows the first."""
+        start = spread(self._seed, len(self.tokens), size)
+        return cut(start, start + room) + cut(0, max(0, min(start, start + room - size)))
+
+    def _add_plain(self, value: Any, room: int) -> int:
+        cost = 1
+        if address(type(value)) in _TEXTS and len(value) > NODE_LENGTH:
+            cost = min(room, 1 + len(value) // NODE_LENGTH)
+            if len(value) > cost * NODE_LENGTH:
+                self.tokens.append(encode_plain(len(value)))
+                value = self._sample(len(value), cost * NODE_LENGTH, lambda start, stop: value[start:stop])
+        self.tokens.append(_plain(value))
+        return cost
+
+    def _add_entries(self, base: str, value: Any, room: int) -> int:
+        if base in _SETS:
+            return self._add_set(_SETS[base].__len__(value), _SETS[base].__iter__(value), room)
+        measure, cut = _CONTAINERS[base]
+        size = measure(value)
+        if base == "collections.OrderedDict":  # Iterating in its order hashes the keys.
+            keys = chain.from_iterable(key if type(key) is tuple else (key,) for key in dict.keys(value))
+            if size > SET_FACTOR * room or not _are(PLAIN, keys):
+                return self._add_set(size, iter(dict.items(value)), room)
+        self.tokens.append(encode_plain(size))
+        reach = size if base in ("list", "tuple") else min(size, max(room, REACH))
+        parts = self._sample(reach, room, functools.partial(cut, value))[:room]
+        if _are(_NUMBERS, parts):
+            self.tokens += map(_plain, parts)
+            return len(parts)
+        left = room
+        for later, part in zip(reversed(range(len(parts))), parts, strict=True):
+            if not left:
+                break
+            left -= self.add(part, max(1, left // 2, left - later))  # If there is room for all, all count.
+        return room - left
+
+    def _add_set(self, size: int, elements: Iterable[Any], room: int) -> int:
+        """Add elements that come in another order on each replica."""
+        self.tokens.append(encode_plain(size))
+        found = list(elements) if size <= SET_FACTOR * room else []
+        if _are(PLAIN, found):
+            self.tokens += sorted(map(_plain, found))
+            return min(len(found), room)
+        if size > room:
+            return 0
+        start, cost, added = len(self.tokens), 0, []
+        for element in found:
+            cost += self.add(element, room // size)
+            added.append(b"".join(self.tokens[start:]))
+            del self.tokens[start:]
+        self.tokens += sorted(added)
+        return cost
+
+
+# Reports, and their comparison.
+
+
+def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
+    """Return at most ``limit`` objects, different ones for each seed, so that all have their turn before long."""
+    if len(objects) <= limit:
+        return list(objects)
+    start = spread(seed, 0, len(objects))
+    return [*objects[start : start + limit], *objects[: max(0, start + limit - len(objects))]]

@@ -1,0 +1,140 @@
+"""Send a method's exception to its caller, with its type, its attributes and the text of its traceback."""
+
+from __future__ import annotations
+
+import contextlib
+import traceback
+from collections.abc import Callable
+from types import MemberDescriptorType
+from typing import Any
+
+import msgspec
+
+from concoord_ray.pickling.values import builtin_base, decode, encode, rebuild_error
+from concoord_ray.runtime.introspection import ADDRESS, said
+from concoord_ray.runtime.limits import is_out_of_memory
+
+#: These read and set the attributes themselves, past whatever a user's class puts in their place.
+_ARGS: Any = vars(BaseException)["args"]
+_DICT: Any = vars(BaseException)["__dict__"]
+_CAUSE: Any = vars(BaseException)["__cause__"]
+_QUALNAME: Any = vars(type)["__qualname__"]
+#: Attributes that are not sent: the object of an AttributeError; and ``__suppress_context__``, which the caller sets
+#: with ``__cause__``, and which a MemoryError, being reused by Python, may keep from its last use.
+_NOT_TOLD = frozenset({"obj", "__suppress_context__"})
+
+
+class RemoteTraceback(Exception):
+    """The traceback of an exception on the replica. It is the ``__cause__`` of the exception in the caller."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.text = text
+
+    def __str__(self) -> str:
+        return f'\n"""\n{self.text}"""'
+
+
+def encode_exception(error: BaseException) -> bytes:
+    """Encode an exception with the text of its traceback, leaving out what cannot be pickled.
+
+    No user code in an exception's class can stop the log from being applied. Its ``__init__`` is not called, and its
+    ``args`` and ``__dict__`` are read past whatever overrides them. If that does not suffice, less is sent: the
+    ``repr`` of what cannot be pickled, or a RuntimeError with the exception's text. The bytes contain no memory
+    address, so that every replica gives the same answer.
+    """
+    text = _traceback_of(error)
+    for attempt in (_whole, _shown, _said):
+        try:
+            return _pack(encode(attempt(error)), text)
+        except BaseException as another:  # User code may raise anything. The next attempt uses less of it.
+            if is_out_of_memory(another):
+                raise
+    raise AssertionError("a string can be pickled")
+
+
+def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseException:
+    """Decode an exception of the caller's own type, with its message and attributes, whatever its ``__init__`` takes.
+
+    If its class is missing or does not work here, the result is a RuntimeError with the exception's text.
+    """
+    encoded, text = msgspec.msgpack.decode(data, type=tuple[bytes, str])
+    try:
+        error = _made_again(*decode(encoded, resolve))
+    except (Exception, SystemExit, GeneratorExit) as another:
+        last = text.rstrip().rpartition("\n")[2]
+        error = RuntimeError(f"{last} (its class does not work here: {type(another).__name__}: {said(another)})")
+    _CAUSE.__set__(error, RemoteTraceback(text))
+    return error
+
+
+def error_text(data: bytes) -> str:
+    """Return the traceback text of an encoded exception, for readers that do not have its class."""
+    return msgspec.msgpack.decode(data, type=tuple[bytes, str])[1]
+
+
+def _whole(error: BaseException) -> tuple[Any, Any, Any]:
+    return type(error), _ARGS.__get__(error), {**_builtin_state(error), **_DICT.__get__(error)}
+
+
+def _shown(error: BaseException) -> tuple[Any, Any, Any]:
+    cls, args, state = _whole(error)
+    return cls, tuple(map(_or_repr, args)), {name: _or_repr(value) for name, value in state.items()}
+
+
+def _said(error: BaseException) -> tuple[Any, Any, Any]:
+    return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {said(error)}",), {}
+
+
+def _builtin_state(error: BaseException) -> dict[str, Any]:
+    """Return state outside of ``args`` and ``__dict__``, such as an OSError's file name."""
+    state = {}
+    for base in type(error).__mro__:
+        for name, member in vars(base).items() if base.__module__ == "builtins" else ():
+            if isinstance(member, MemberDescriptorType) and name not in _NOT_TOLD:
+                state[name] = member.__get__(error)
+    return {name: value for name, value in state.items() if value is not None}
+
+
+def _traceback_of(error: BaseException) -> str:
+    try:
+        text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
+    except BaseException as another:  # ``traceback`` runs user code.
+        if is_out_of_memory(another):
+            raise
+        text = f"{_QUALNAME.__get__(type(error))}: <no traceback: {type(another).__name__}>"
+    return ADDRESS.sub("", text)
+
+
+def _or_repr(value: Any) -> Any:
+    try:
+        encode(value)
+    except BaseException as error:  # User code, as above.
+        if is_out_of_memory(error):
+            raise
+        try:
+            return ADDRESS.sub("", repr(value))
+        except BaseException as another:
+            if is_out_of_memory(another):
+                raise
+            return f"<{_QUALNAME.__get__(type(value))}>"
+    return value
+
+
+def _pack(encoded: bytes, text: str) -> bytes:
+    printable = text.encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
+    return msgspec.msgpack.encode((encoded, printable))
+
+
+def _made_again(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
+    builtin = builtin_base(cls)
+    error = rebuild_error(cls, args)
+    _ARGS.__set__(error, args)
+    for name, kept in state.items():
+        member = getattr(builtin, name, None)
+        if isinstance(member, MemberDescriptorType):
+            with contextlib.suppress(AttributeError, TypeError):  # A constant that ``args`` has set already.
+                member.__set__(error, kept)
+        else:
+            _DICT.__get__(error)[name] = kept
+    return error

@@ -1,0 +1,390 @@
+"""Pickling of objects that share memory or variables.
+
+Pickle keeps sharing only between references to one object. It copies what looks into another object: a view of an
+array, a ``memoryview``, ``dict.keys()``, a variable of two nested functions. After a restore, changes to one would not
+show in the other, and restored replicas would outvote those that are right. So such an object is written as a reference
+to its owner, and its place in it.
+
+- **NumPy arrays.** The array that owns the memory is written once, and is restored as the owner, with the same strides,
+  so that ``resize`` and ``reshape`` behave the same. An array on other memory, such as a mapped file, is written as a
+  copy, and refused if anything else in the state may change that memory.
+- **PyTorch tensors** share their storage. One that shares it with a NumPy array is refused.
+- **pandas tables** share memory only until they are written to, so they are written as copies.
+
+None of these packages is imported here: a process with such an object has imported its package.
+
+Also not kept: that two objects have one ``__dict__``, and the identity of a NaN, by which ``in`` finds it in a list.
+"""
+
+from __future__ import annotations
+
+import array
+import bisect
+import ctypes
+import gc
+import math
+import pickle
+import sys
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from types import CellType, MappingProxyType
+from typing import Any
+
+from concoord_ray.runtime.introspection import address, type_name
+
+Reducer = Callable[[Any], Any]
+
+_BUFFERS = (bytearray, bytes, array.array)
+_STRIDED_READONLY = 0x18
+
+
+def reducers() -> dict[Any, Reducer]:
+    """Return the reducers for one pickle, by type."""
+    table: dict[Any, Reducer] = {
+        memoryview: _reduce_memoryview,
+        CellType: _reduce_cell,
+        MappingProxyType: lambda proxy: (MappingProxyType, (_looks_into(proxy),)),
+    }
+    for base in (dict, OrderedDict):
+        for name in ("keys", "values", "items"):
+            table[type(getattr(base(), name)())] = _reducer_of_view(base, name)
+    for name in ("keys", "values", "items"):
+        for walk in (iter, reversed):
+            table[type(walk(getattr({}, name)()))] = _reducer_of_iterator(name, walk)
+    return table
+
+
+# Views and iterators of dicts, and variables of nested functions.
+
+
+def _looks_into(view: Any) -> Any:
+    """Return the mapping of a view or iterator, which Python itself does not reveal."""
+    return next((each for each in gc.get_referents(view) if not isinstance(each, tuple)), None)
+
+
+def _reducer_of_view(base: type, name: str) -> Reducer:
+    return lambda view: (getattr(base, name), (_looks_into(view),))
+
+
+def _reducer_of_iterator(name: str, walk: Callable[[Any], Iterator[Any]]) -> Reducer:
+    def reduce(iterator: Iterator[Any]) -> Any:
+        mapping = _looks_into(iterator)
+        if mapping is None:  # Exhausted.
+            return iter, ((),)
+        try:
+            _, (left,) = iterator.__reduce__()  # type: ignore[str-unpack]  # As a list, without moving the iterator.
+        except RuntimeError:
+            return _broken_iterator, ()
+        return _iterator, (mapping, name, walk, len(mapping) - len(left))
+
+    return reduce
+
+
+def _iterator(mapping: Any, name: str, walk: Callable[[Any], Iterator[Any]], passed: int) -> Iterator[Any]:
+    iterator = walk(getattr(dict, name)(mapping))
+    for _ in range(passed):
+        next(iterator)
+    return iterator
+
+
+def _broken_iterator() -> Iterator[Any]:
+    """Return an iterator that raises because its dict has changed."""
+    mapping = {None: None}
+    iterator = iter(mapping)
+    mapping.clear()
+    return iterator
+
+
+def _reduce_cell(cell: CellType) -> Any:
+    """Reduce a variable of nested functions. Its value is set afterwards, since that may be a function that uses it."""
+    try:
+        value = cell.cell_contents
+    except ValueError:  # Unset.
+        return CellType, ()
+    return CellType, (), (value,), None, None, _fill_cell
+
+
+def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
+    (cell.cell_contents,) = state
+
+
+def with_own_cells(function: Any, reduced: Any) -> Any:
+    """Return cloudpickle's reduction of a function, but with its variables (cells) instead of their values.
+
+    Otherwise each function would get variables of its own.
+    """
+    make, (code, namespace, name, defaults, _), (attributes, slots), *more = reduced
+    slots["__closure__"] = None
+    return make, (code, namespace, name, defaults, function.__closure__), (attributes, slots), *more
+
+
+# Memory views.
+
+
+class _Buffer(ctypes.Structure):
+    """The C struct ``Py_buffer``, the same in every version of CPython."""
+
+    _fields_ = (
+        ("buf", ctypes.c_void_p),
+        ("obj", ctypes.py_object),
+        ("len", ctypes.c_ssize_t),
+        ("itemsize", ctypes.c_ssize_t),
+        ("readonly", ctypes.c_int),
+        ("ndim", ctypes.c_int),
+        ("format", ctypes.c_char_p),
+        ("shape", ctypes.c_void_p),
+        ("strides", ctypes.c_void_p),
+        ("suboffsets", ctypes.c_void_p),
+        ("internal", ctypes.c_void_p),
+    )
+
+
+def _place_of(buffer: Any) -> int:
+    """Return the address of a buffer's first item."""
+    found = _Buffer()
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(buffer), ctypes.byref(found), _STRIDED_READONLY)
+    place = found.buf or 0
+    ctypes.pythonapi.PyBuffer_Release(ctypes.byref(found))
+    return place
+
+
+def _reduce_memoryview(view: memoryview) -> Any:
+    owner = view.obj
+    if type(owner).__module__ == "numpy":
+        return memoryview, (sys.modules["numpy"].asarray(view),)
+    if type(owner) not in _BUFFERS:
+        raise TypeError(f"cannot pickle a memoryview of a {type(owner).__name__}, only of bytes, bytearray and arrays")
+    begin = _place_of(view) - _place_of(owner) if view.nbytes else 0
+    return _memoryview, (owner, begin, view.format, view.itemsize, view.shape, view.strides, view.readonly)
+
+
+def _memoryview(
+    owner: Any, begin: int, code: Any, item_bytes: int, shape: tuple[int, ...], strides: tuple[int, ...], readonly: bool
+) -> Any:
+    octets = memoryview(owner).cast("B")
+    if len(shape) == 1:
+        reach = (shape[0] - 1) * strides[0] if shape[0] else -item_bytes
+        items = octets[begin + min(0, reach) : begin + max(0, reach) + item_bytes].cast(code)
+        view = items[:: strides[0] // item_bytes]
+    else:  # Always contiguous: Python cannot slice these.
+        view = octets[begin : begin + item_bytes * math.prod(shape)].cast(code, shape)
+    return view.toreadonly() if readonly else view
+
+
+# Arrays, tensors and tables.
+
+
+class Memories:
+    """The reducers of one pickle for NumPy arrays, PyTorch tensors and pandas tables."""
+
+    def __init__(self) -> None:
+        self._numpy: Any = sys.modules.get("numpy")
+        #: An array that NumPy has unpickled may write to the bytes that it was unpickled from. These are copies of such
+        #: bytes, by their address; all arrays on the bytes move to the copy.
+        self._copies: dict[int, tuple[bytes, bytearray]] = {}
+        #: (begin, end, owner) of all memory that was written, in order and without overlaps.
+        self._written: list[tuple[int, int, int]] = []
+
+    def clear(self) -> None:
+        """Begin another pickle."""
+        self._copies.clear()
+        self._written.clear()
+
+    def reducer_of(self, kind: type) -> Reducer | None:
+        """Return the reducer of a type; None if it shares no memory, or is a user's with its own ``__reduce__``."""
+        names = {type_name(base) for base in kind.__mro__}
+        if "torch.storage.TypedStorage" in names:
+            return _reduce_typed_storage
+        if "torch.storage.UntypedStorage" in names:
+            return self._reduce_storage
+        if "pandas._libs.internals.Block" in names or "pandas.Index" in names:
+            return _reduce_lazy
+        if "numpy.void" in names:
+            return self._reduce_record
+        if "numpy.ndarray" not in names:
+            return None
+        ndarray = self._numpy.ndarray
+        says = any(getattr(kind, name) is not getattr(ndarray, name) for name in ("__reduce__", "__reduce_ex__"))
+        return None if says and not _is_numpys(kind) else self._reduce_array
+
+    def _reduce_array(self, shown: Any) -> Any:
+        """Reduce an array that owns its memory to its contents, any other to its place in the owner."""
+        numpy = self._numpy
+        plain, owner = numpy.ndarray.view(shown, numpy.ndarray), self._owner(shown)
+        if type(owner) is bytes:
+            _, owner = self._copies.setdefault(address(owner), (owner, bytearray(owner)))
+        memory = None
+        if isinstance(owner, numpy.ndarray):
+            memory = _memory(owner)
+        elif type(owner) in _BUFFERS:
+            memory = numpy.frombuffer(owner, "u1")
+        if memory is None or not plain.itemsize:
+            return self._reduce_alone(shown, plain)
+        attributes, may_write = getattr(shown, "__dict__", None), plain.flags.writeable
+        if owner is shown or not plain.size:
+            self._write(shown, _first(plain), plain.nbytes)
+            contents = memory.tolist() if plain.dtype.hasobject else pickle.PickleBuffer(memory.view("u1"))
+            state = contents if plain.size else None, may_write, attributes
+            return _owning_array, (type(shown), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
+        place = _first(plain) - _first(memory)
+        made = type(shown), owner, plain.dtype, place, plain.shape, plain.strides, may_write
+        return _array_view, made, attributes, None, None, _set_attributes
+
+    def _reduce_alone(self, shown: Any, plain: Any) -> Any:
+        """Reduce an array whose owner cannot be pickled to a copy, as NumPy does."""
+        if plain.flags.writeable and plain.size:
+            reach = [(size - 1) * stride for size, stride in zip(plain.shape, plain.strides, strict=True)]
+            first = _first(plain) + sum(min(0, far) for far in reach)
+            self._write(shown, first, sum(map(abs, reach)) + plain.itemsize)
+        return shown.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+    def _owner(self, shown: Any) -> Any:
+        """Return the object that owns an array's memory."""
+        owner, base = None, shown
+        while base is not None:
+            owner = base
+            if type(owner) is memoryview:
+                base = owner.obj
+            else:
+                base = owner.base if isinstance(owner, self._numpy.ndarray) or _is_numpys(type(owner)) else None
+        return owner
+
+    def _reduce_record(self, record: Any) -> Any:
+        """Reduce a record; unless it was copied, it is a view of its array."""
+        if record.base is None:
+            return record.__reduce__()
+        return self._numpy.ndarray.__getitem__, (self._numpy.asarray(record), ())
+
+    def _reduce_storage(self, storage: Any) -> Any:
+        if storage.device.type != "cpu":
+            raise TypeError(f"a tensor on the device {storage.device} cannot be in a snapshot: hold tensor.cpu()")
+        self._write(storage, storage.data_ptr(), storage.nbytes())
+        return _storage, (type(storage), pickle.PickleBuffer(_octets(storage)))
+
+    def _write(self, owner: Any, first: int, size: int) -> None:
+        """Record memory that is written as part of ``owner``. Raises TypeError if it overlaps with another owner's."""
+        written = self._written
+        after = bisect.bisect(written, (first, 0, 0))
+        for begin, end, by in written[max(0, after - 1) : after + 1]:
+            if begin < first + size and first < end and by != address(owner):
+                raise TypeError(
+                    "it shares memory with another array or tensor in a way that no snapshot keeps. Let the object own "
+                    "what it holds, by array.copy() or tensor.clone(); views of that are kept"
+                )
+        written.insert(after, (first, first + size, address(owner)))
+
+
+def _is_numpys(kind: type) -> bool:
+    return kind.__module__.partition(".")[0] == "numpy"
+
+
+def _reduce_typed_storage(storage: Any) -> Any:
+    """Reduce a typed storage, which each tensor creates anew, to the untyped one that tensors share."""
+    return _typed_storage, (storage._untyped_storage, storage.dtype)
+
+
+def _octets(storage: Any) -> memoryview:
+    return memoryview((ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())).cast("B")
+
+
+def _storage(kind: Any, contents: bytearray) -> Any:
+    storage = kind(len(contents))
+    _octets(storage)[:] = contents
+    contents.clear()  # Free it now: the unpickler holds it to the end.
+    return storage
+
+
+def _typed_storage(storage: Any, dtype: Any) -> Any:
+    return sys.modules["torch"].storage.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
+
+
+def _reduce_lazy(shown: Any) -> Any:
+    """Reduce a pandas object that shares memory until it is written to: as a copy, as a restored one could not tell."""
+    make, args, *more = shown.__reduce__()
+    references = getattr(shown, "refs", None) or getattr(shown, "_references", None)
+    pandas = sys.modules["pandas"]
+    is_lazy = int(pandas.__version__.partition(".")[0]) >= 3 or pandas.options.mode.copy_on_write is True
+    if is_lazy and references is not None and references.has_reference():
+        values, *others = args
+        if isinstance(values, type):  # An index: its class, and its values by name.
+            (named,) = others
+            args = values, {name: each.copy() if name == "data" else each for name, each in named.items()}
+        else:
+            args = values.copy(), *others
+    return make, args, *more
+
+
+def _order(plain: Any) -> tuple[int, ...]:
+    """Return the axes of an array, from the longest strides to the shortest."""
+    return tuple(sorted(range(plain.ndim), key=lambda axis: -abs(plain.strides[axis])))
+
+
+def _memory(owner: Any) -> Any:
+    """Return all items of an array that owns its memory, in memory order; None if there are gaps."""
+    plain = sys.modules["numpy"].ndarray.view(owner, sys.modules["numpy"].ndarray)
+    in_order = plain.transpose(_order(plain))
+    return in_order.reshape(-1) if in_order.flags.c_contiguous else None
+
+
+def _first(plain: Any) -> int:
+    """Return the address of an array's first item."""
+    place: int = plain.__array_interface__["data"][0]
+    return place
+
+
+def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[int, ...]) -> Any:
+    new = sys.modules["numpy"].ndarray.__new__
+    if order == tuple(range(len(shape))):
+        return new(kind, shape, dtype)
+    if order == tuple(reversed(range(len(shape)))):
+        return new(kind, shape, dtype, order="F")
+    turned = new(kind, [shape[axis] for axis in order], dtype)
+    return turned.transpose([order.index(axis) for axis in range(len(shape))]).copy(order="K")
+
+
+def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> None:
+    contents, may_write, attributes = state
+    if isinstance(contents, list):
+        memory = _memory(made)
+        for place, item in enumerate(contents):
+            memory[place] = item
+    elif contents is not None:
+        _memory(made).view("u1")[:] = sys.modules["numpy"].frombuffer(contents, "u1")
+        if type(contents) is bytearray:
+            contents.clear()  # Free it now: the unpickler holds it to the end.
+    made.flags.writeable = may_write
+    _set_attributes(made, attributes)
+
+
+def _array_view(
+    kind: Any, owner: Any, dtype: Any, place: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
+) -> Any:
+    numpy = sys.modules["numpy"]
+    if not isinstance(owner, numpy.ndarray):
+        view = numpy.ndarray.__new__(kind, shape, dtype, owner, place, strides)
+    else:
+        owner_may = owner.flags.writeable
+        owner.flags.writeable = True  # A view may be written to though its owner may not.
+        memory = _memory(owner)
+        if dtype.hasobject:
+            view = _view_of_objects(memory, dtype, place, shape, strides).view(kind)
+        else:
+            view = numpy.ndarray.__new__(kind, shape, dtype, memory.view("u1"), place, strides)
+        owner.flags.writeable = owner_may
+    if view.flags.writeable != may_write:
+        view.flags.writeable = may_write
+    return view
+
+
+def _view_of_objects(memory: Any, dtype: Any, place: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> Any:
+    """Return a view that starts at an item or field: NumPy cannot create an array of objects from a buffer."""
+    item, within = divmod(place, memory.dtype.itemsize)
+    for name, (of_field, begin, *_) in (memory.dtype.fields or {}).items():
+        if memory.dtype != dtype and (of_field, begin) == (dtype, within):
+            memory = memory[name]
+    return sys.modules["numpy"].lib.stride_tricks.as_strided(memory[item:], shape, strides)
+
+
+def _set_attributes(made: Any, attributes: dict[str, Any] | None) -> None:
+    if attributes:
+        vars(made).update(attributes)

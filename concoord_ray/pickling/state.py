@@ -1,0 +1,322 @@
+"""Pickling of replicated state, and the search for what cannot be pickled or unpickled.
+
+Creating an object fails if a snapshot could not hold it (``check``). If a method later adds something unpicklable, the
+snapshot fails, and names the object.
+
+Not kept, as in every pickle: traceback, cause and context of an exception, and the order of a set. ``__getstate__``
+must change nothing, since not every replica takes snapshots.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import gc
+import pickle
+import sys
+import traceback
+from collections import deque
+from collections.abc import Iterable, Iterator
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.shared_memory import Memories, reducers, with_own_cells
+from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
+from concoord_ray.pickling.versions import is_dispatcher, sent_version
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime.introspection import address, told, type_name
+
+_OURS = __name__.partition(".")[0] + "."
+#: Characters of a path that are shown at either end.
+_SHOWN_CHARACTERS = 100
+
+_RESTORING = (
+    "__getattr__",
+    "__getattribute__",
+    "__hash__",
+    "__new__",
+    "__reduce__",
+    "__reduce_ex__",
+    "__setattr__",
+    "__setstate__",
+)
+#: Called to fill containers.
+_FILLING = ("__setitem__", "append", "extend")
+#: Called for objects that are made by calling their class.
+_CALLED = ("__init__", "__call__", "__prepare__")
+_IN_PYTHON = (FunctionType, classmethod, staticmethod)
+_KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
+
+
+@contextlib.contextmanager
+def without_collections() -> Iterator[None]:
+    """Disable garbage collection: a growing graph has no garbage, and searching it would take most of the time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+class StatePickler(CodePickler):
+    """Pickles state, which may be a million objects, and keeps shared memory shared."""
+
+    def __init__(self, file: Any) -> None:
+        # One dict for C code to look into: cloudpickle's ChainMap would run Python code for every object.
+        self.dispatch_table = {**copyreg.dispatch_table, **self._dispatch_table, **reducers()}
+        self._memories = Memories()
+        super().__init__(file)
+
+    def reducer_override(self, obj: Any) -> Any:
+        """See ``CodePickler``."""
+        kind = type(obj)
+        if kind in self._ordinary:
+            return NotImplemented
+        reduced = super().reducer_override(obj)
+        if kind is FunctionType and reduced is not NotImplemented and obj.__closure__ and not is_dispatcher(obj):
+            return with_own_cells(obj, reduced)
+        if kind not in self.dispatch_table and (reducer := self._memories.reducer_of(kind)) is not None:
+            self.dispatch_table[kind] = reducer
+        return reduced
+
+    def _identity(self, obj: Any, drawn: str) -> Any:
+        """See ``CodePickler``. A class that a method has created equals no other, also if their code is the same."""
+        version = sent_version(obj)
+        return drawn if version is None else tuple(version)
+
+
+def named(info: ObjectInfo) -> str:
+    """Return class, id and name of an object, for errors."""
+    return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
+
+
+def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> SnapshotFailed:
+    """Return the error for a group that cannot be in a snapshot, which names the member at fault, or else the first."""
+    where = raised_in(error)
+    others = by_address(instance for _, instance in objects)
+    for info, instance in objects:
+        fault = fault_of(instance, others)
+        if fault is not None:
+            text = (
+                f"No snapshot because of {named(info)}: {fault.text}{where}. Change that, or delete the object: "
+                f"without a snapshot a replica that is lost may not come back."
+            )
+            return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
+    info = objects[0][0]
+    text = f"No snapshot because of {named(info)}: {told(error)}{where}"
+    return SnapshotFailed(text, info.object_id, info.class_name)
+
+
+class Fault(NamedTuple):
+    """Why an object cannot be in a snapshot. Equal on every replica unless ``is_depth``."""
+
+    text: str
+    #: Path from the object to what cannot be pickled, as in ``self.jobs[3].lock``.
+    path: str = "self"
+    #: It is nested too deeply for Python's stack, of which each replica has used more or less.
+    is_depth: bool = False
+
+
+def check(instance: Any, given: Iterable[Any]) -> None:
+    """Raise TypeError if a new object could not be in a snapshot. ``given`` are the objects in its arguments."""
+    fault = fault_of(instance, by_address(given))
+    if fault is not None and not fault.is_depth:
+        text = (
+            f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
+            f"can leave some out. (Calls run one at a time and need no lock.)"
+        )
+        raise TypeError(text)
+
+
+def by_address(instances: Iterable[Any]) -> dict[int, Any]:
+    """Return instances by address, as ``fault_of`` takes them."""
+    return {address(instance): instance for instance in instances}
+
+
+@without_collections()
+def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
+    """Return why an object, without ``others``, cannot be pickled or unpickled; None if it can.
+
+    Each object is pickled alone, without the objects that it refers to, classes that were sent by value, and instances
+    of this package's classes, which can be pickled unless users put something unpicklable into them. So creating an
+    object costs the same however large the objects are that it was given.
+    """
+    file = ChunkedBytes()
+    pickler = _Excerpt(file, instance, others)
+    try:
+        pickler.dump(instance)
+    except MemoryError:
+        raise
+    except BaseException as error:  # User code may raise anything.
+        if is_too_deep(error):
+            return Fault("self is nested too deeply", is_depth=True)
+        path = _path(instance, pickler.last)
+        return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {told(error)}", path)
+    try:
+        Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): pickler.cut.__getitem__}).load()
+    except MemoryError:
+        raise
+    except BaseException as error:  # User code, as above.
+        text = f"self ({type_name(type(instance))}) can be pickled, but not unpickled: {told(error)}"
+        return Fault(f"{text}; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes")
+    return None
+
+
+class _LimitedBytes(ChunkedBytes):
+    """Chunked bytes that raise _TooLarge beyond a limit."""
+
+    __slots__ = ("_limit",)
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self._limit = limit
+
+    def write(self, data: bytes | bytearray | memoryview) -> int:
+        if len(self) + len(data) > self._limit:
+            raise _TooLarge
+        return super().write(data)
+
+
+class _TooLarge(Exception):
+    pass
+
+
+@without_collections()
+def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
+    """Return the bytes that an object, without ``others``, takes in a snapshot; None if more than ``limit``."""
+    scale = _LimitedBytes(limit)
+    try:
+        _Excerpt(scale, instance, others, has_ours=True).dump(instance)
+    except _TooLarge:
+        return None
+    return len(scale)
+
+
+def is_too_deep(error: BaseException | None) -> bool:
+    """Return whether pickling failed at Python's recursion limit."""
+    return isinstance(error, pickle.PicklingError) and isinstance(error.__cause__, RecursionError)
+
+
+class _Excerpt(StatePickler):
+    """Pickles one object without ``others``. ``cut`` lists what was left out, ``last`` is the object pickled last."""
+
+    def __init__(self, file: ChunkedBytes, instance: Any, others: dict[int, Any], *, has_ours: bool = False) -> None:
+        """If ``has_ours``, instances of this package's classes are included."""
+        super().__init__(file)
+        self._has_ours = has_ours
+        self.cut: list[Any] = []
+        self.last: Any = None
+        self._instance = instance
+        self._others = others
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if address(obj) in self._others:
+            is_elsewhere = obj is not self._instance
+        elif kind in self._ordinary:
+            is_elsewhere = False
+        elif issubclass(kind, type):
+            is_elsewhere = came_by_value(obj)
+        else:
+            is_elsewhere = not self._has_ours and type_name(kind).startswith(_OURS)
+        if is_elsewhere:
+            self.cut.append(obj)
+            return _cut, (len(self.cut) - 1,)
+        self.last = obj
+        return super().reducer_override(obj)
+
+
+def _cut(place: int) -> Any:
+    raise pickle.UnpicklingError(f"part {place} is stored separately, and cannot be unpickled alone")
+
+
+def _path(instance: Any, culprit: Any) -> str:
+    """Return the shortest path from an object to something in it, as code; "self" if none is found."""
+    seen = {address(instance)}
+    todo: deque[tuple[str, Any]] = deque([("self", instance), ("type(self)", type(instance))])
+    while todo:
+        path, holder = todo.popleft()
+        if holder is culprit:
+            return (
+                path
+                if len(path) <= 2 * _SHOWN_CHARACTERS
+                else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
+            )
+        for name, part in _parts(holder):
+            if address(part) not in seen:
+                seen.add(address(part))
+                todo.append((path + name, part))
+    return "self"
+
+
+def _parts(holder: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the parts of an object, each after the code that leads to it, and run no user code."""
+    kind = type(holder)
+    if issubclass(kind, dict):
+        for key, value in dict.items(holder):
+            yield (f"[{key!r}]" if type(key) in PLAIN_TYPES else f"[<{type_name(type(key))}>]"), value
+            yield ".keys()", key
+    for base in (list, tuple, deque, set, frozenset):
+        if issubclass(kind, base):
+            places = enumerate(base.__iter__(holder))
+            yield from ((f"[{place}]" if hasattr(base, "index") else "{...}", value) for place, value in places)
+    if kind is FunctionType:
+        for name, cell in zip(holder.__code__.co_freevars, holder.__closure__ or (), strict=True):
+            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))
+    if came_by_value(holder) if issubclass(kind, type) else kind is not ModuleType:
+        with contextlib.suppress(AttributeError):  # It has none.
+            yield from ((f".{name}", value) for name, value in object.__getattribute__(holder, "__dict__").items())
+    for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]
+        with contextlib.suppress(AttributeError):  # Not set.
+            yield f".{name}", object.__getattribute__(holder, name)
+
+
+def runs_to_restore(obj: Any) -> bool:
+    """Return whether user code runs when this object, or any other of its type, is unpickled.
+
+    If it does, a new snapshot is unpickled once before it is used, since log slots are dropped in the belief that it
+    can be. It may still fail elsewhere, for want of a file or a module: then the error names the object and the code
+    that raised.
+
+    User code is all code that is neither Python's nor ours, sent or installed. (Installed C code is trusted: arrays are
+    common, large, and can be unpickled.) It runs not only in classes that define how they are pickled: items of a
+    ``dict``, ``list`` or ``deque`` are added by the subclass's own methods, before it has its attributes; a ``set`` or
+    ``Counter`` is made by calling its class; and a class is made by its metaclass.
+    """
+    kind: Any = type(obj)
+    names = set(_RESTORING)
+    is_class = issubclass(kind, type)
+    if is_class or (kind.__reduce__, kind.__reduce_ex__) != (object.__reduce__, object.__reduce_ex__):
+        names.update(_CALLED)
+    if issubclass(kind, (list, dict, deque)):
+        names.update(_FILLING)
+    if is_class and any(_is_users(base, "__init_subclass__") for base in type.mro(obj)[1:]):
+        return True
+    return any(_is_users(base, name) for base in kind.__mro__ for name in names)
+
+
+def raised_in(error: BaseException) -> str:
+    """Return the user code that raised an error, in brackets; empty if it was Python's or ours."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not frames or _is_known(frames[-1].f_globals.get("__name__")):
+        return ""
+    code = frames[-1].f_code
+    return f" (raised in {getattr(code, 'co_qualname', code.co_name)} of {code.co_filename})"
+
+
+def _is_users(base: type, name: str) -> bool:
+    """Return whether this class itself defines the method, in user code."""
+    method = vars(base).get(name)
+    if method is None:
+        return False
+    return came_by_value(base) or (isinstance(method, _IN_PYTHON) and not _is_known(vars(base).get("__module__")))
+
+
+def _is_known(module: object) -> bool:
+    """Return whether a module belongs to Python, to this package, or to a package that we pickle with."""
+    return not isinstance(module, str) or (module.partition(".")[0] in _KNOWN_PACKAGES and module != "__main__")

@@ -1,0 +1,558 @@
+"""Pickling of arguments, results, exceptions and classes, between processes that have different code.
+
+All of it uses pip's cloudpickle, since Ray's vendored copy tracks class identities separately, and adds:
+
+- Code that is **not installed** is sent by value, with its whole top-level package: an ensemble outlives its drivers
+  and cannot import what only they have.
+- A class is sent with its **version** (``classes``); ``identity`` says which class it is on a replica.
+- This package's own classes and functions are sent by **tag** (``schema``).
+- A **sentinel** such as ``MISSING = object()`` is sent by name, so that all code has the same one.
+- A **handle** is encoded as its object's id, and decoded in the executor as that object: two conditions can share a
+  lock.
+- **Arrays** are writable where they arrive, also if they were read-only in Ray's object store.
+- An **exception** is rebuilt without calling its ``__init__``, because custom ones often do not survive pickling.
+- A caller gets instances of its **own** class, not of the copy that was sent, so that ``except MyError`` works.
+"""
+
+from __future__ import annotations
+
+import enum
+import io
+import pickle
+import sys
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from operator import attrgetter
+from types import FunctionType, ModuleType, resolve_bases
+from typing import Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import cloudpickle
+import msgspec
+from cloudpickle import cloudpickle as _internals
+
+from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
+from concoord_ray.pickling.fields import Converting, as_instance_of, known_fields
+from concoord_ray.pickling.tags import MOVED, home_of, reduce_tagged, tagged
+from concoord_ray.pickling.versions import (
+    LruCache,
+    Version,
+    found_at,
+    goes_by_value,
+    is_compiled,
+    is_dispatcher,
+    name_of,
+    reduce_dispatcher,
+    replicable,
+    sent_version,
+    set_version,
+    used_part,
+    version_of,
+    where_used,
+)
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.runtime.introspection import address, said
+from concoord_ray.runtime.methods import without_additions
+
+_PROTOCOL = 5
+#: The first byte of a pair in MessagePack. No pickle begins with it.
+_PAIR = 0x92
+_decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
+
+
+class MissingCode(ImportError):
+    """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module."""
+
+
+class Reference:
+    """Base of all handles of replicated objects; a handle is encoded as the id of its object."""
+
+    __slots__ = ()
+
+    def concoord_reference(self) -> tuple[str, int]:
+        """Return (ensemble id, object id)."""
+        raise TypeError(f"{type(self).__name__} does not say which object it stands for")
+
+
+class Placeholder(NamedTuple):
+    """A top-level argument that was an ObjectRef in the caller; its value is sent separately."""
+
+    place: int
+
+
+class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+    """Pickles by value all code that is not installed, and exceptions so that they can be rebuilt."""
+
+    def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
+        super().__init__(file, _PROTOCOL)
+        #: Types whose instances need nothing special.
+        self._ordinary: set[type] = set()
+        #: The names of the members of enums.
+        self._enums: dict[type, tuple[str, ...]] = {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        """See ``pickle.Pickler``. It is called for every object but instances of the simplest builtin types."""
+        kind = type(obj)
+        if kind in self._ordinary:
+            return NotImplemented
+        if issubclass(kind, (type, FunctionType, TypeVar)):
+            return self._reduce_code(obj)
+        if issubclass(kind, BaseException) and _needs_rebuilding(kind):
+            cls, args, *state = obj.__reduce_ex__(_PROTOCOL)
+            return rebuild_error, (cls, args), *state
+        if kind is object:
+            name = self._sentinel_name(obj)
+            return NotImplemented if name is None else (_sentinel, (name,))
+        if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
+            names = self._enums.get(kind) or self._enums.setdefault(kind, tuple(kind.__members__))
+            return reduce_member(obj, names)
+        if kind is ModuleType and goes_by_value(obj):
+            return ModuleType, (obj.__name__,), used_part(obj)
+        if kind is cached_property or (kind is LruCache and goes_by_value(obj)):
+            return replicable(obj).__reduce_ex__(_PROTOCOL)
+        if kind.__name__ in ("ObjectRef", "ReadyRef") and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
+            raise TypeError(
+                "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
+                "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
+            )
+        if kind.__name__ == "ActorHandle" and kind.__module__.split(".")[0] == "ray":
+            raise TypeError(
+                "The handle of a Ray actor cannot be replicated, since that would not keep the actor alive. Give the "
+                "actor a name and lifetime='detached', and store the name for ray.get_actor."
+            )
+        if kind is io.TextIOWrapper:  # cloudpickle would turn it into a StringIO with the file's present contents.
+            if obj in (sys.stdout, sys.stderr):
+                return NotImplemented
+            raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+        if kind is ModuleType:
+            return _internals.subimport, (obj.__name__,)
+        if kind is not LruCache:
+            self._ordinary.add(kind)
+        return NotImplemented
+
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        return _sentinel_names.get(sentinel)
+
+    def _reduce_code(self, obj: Any) -> Any:
+        by_value = goes_by_value(obj)
+        if not by_value and is_compiled(obj.__module__):
+            return NotImplemented
+        if not by_value and (by_tag := reduce_tagged(obj)) is not None:
+            return by_tag
+        if by_value and type(obj) is FunctionType and is_dispatcher(obj):
+            return reduce_dispatcher(obj)
+        if by_value and issubclass(type(obj), TypeVar):
+            reduced = _internals._typevar_reduce(obj)
+        else:
+            reduced = super().reducer_override(obj)
+        if not by_value or reduced[0] not in TRACKED:
+            return reduced
+        make, args, *rest = reduced
+        if rest:
+            members, slots = rest[0]
+            rest[0] = without_additions(members), slots
+        if make is _internals._make_skeleton_enum:
+            members, slots = rest[0]
+            args, members = with_members(obj, args, members)
+            rest[0] = members, slots
+        if make is _internals._make_skeleton_class:
+            args[3]["__qualname__"] = obj.__qualname__  # Else a nested class would look like one of the module.
+            if vars(obj).get("__slots__"):  # Else its instances would not fit the reader's class.
+                args[3]["__slots__"] = obj.__slots__
+        place = TRACKED[make]
+        return make, (*args[:place], self._identity(obj, args[place]), *args[place + 1 :]), *rest
+
+    def _identity(self, obj: Any, drawn: str) -> Any:
+        """Return what identifies a class or TypeVar to readers, instead of the id ``drawn`` by cloudpickle."""
+        return tuple(version_of(obj))
+
+
+#: Replicated objects in a result, by address: (ensemble id, ``ObjectInfo``).
+Objects = Mapping[int, tuple[str, Any]]
+
+
+class _ClassPickler(CodePickler):
+    """Pickles a value for another process, with each class in full. ``last`` is the object pickled last, for errors."""
+
+    last: Any = None
+    #: Collects the handles that were encoded.
+    referred: list[Reference] | None = None
+    #: Returns, by address, what readers get instead of a replicated object: (ensemble id, its ``ObjectInfo``).
+    objects: Callable[[], Objects] = dict
+
+    def reducer_override(self, obj: Any) -> Any:
+        """See ``CodePickler``."""
+        self.last = obj
+        if address(obj) in self._objects:
+            return _handle_of, self._objects[address(obj)]
+        return super().reducer_override(obj)
+
+    @cached_property
+    def _namespaces(self) -> dict[str, Mapping[str, Any]]:
+        """The globals and class attributes of the code that was pickled so far, by the prefix of their names."""
+        return {}
+
+    def _reduce_code(self, obj: Any) -> Any:
+        if type(obj) is FunctionType and goes_by_value(obj):
+            self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
+        elif issubclass(type(obj), type) and goes_by_value(obj):
+            self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
+            self._namespaces[f"{name_of(obj)}."] = vars(obj)
+        return super()._reduce_code(obj)
+
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        spaces = self._namespaces.items()
+        names = (prefix + name for prefix, space in spaces for name, each in list(space.items()) if each is sentinel)
+        return super()._sentinel_name(sentinel) or next(names, None)
+
+    @cached_property
+    def _objects(self) -> Objects:
+        """The replicated objects, looked up on first use: most results contain only builtin values."""
+        return self.objects()
+
+    def persistent_id(self, obj: Any) -> tuple[str, int] | bytearray | None:
+        if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
+            return bytearray(obj.raw())
+        if not isinstance(obj, Reference):
+            return None
+        if self.referred is not None:
+            self.referred.append(obj)
+        return obj.concoord_reference()
+
+
+class _Pickler(_ClassPickler):
+    """Pickles a value for another process, with cached pickles of classes: one takes as long as a hundred instances."""
+
+    def _reduce_code(self, obj: Any) -> Any:
+        kept = _encoded_classes.get(obj) if issubclass(type(obj), type) else None
+        if kept is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
+            version = version_of(obj)
+            encoded = kept[1] if kept is not None and kept[0] is version else encode_class(obj)
+            if len(encoded) <= _APART_BYTES:
+                return _class_of, (tuple(version), encoded)
+        return super()._reduce_code(obj)
+
+
+#: A class with a larger pickle is pickled as part of the value, to share what it has in common with others.
+_APART_BYTES = 1 << 16
+_encoded_classes: WeakKeyDictionary[type, tuple[Version, bytes]] = WeakKeyDictionary()
+
+
+def encode_class(cls: type) -> bytes:
+    """Pickle a class as it is now, with all classes that it uses.
+
+    Raises TypeError if something that it uses cannot be pickled, and says what that is.
+    """
+    buffer = io.BytesIO()
+    pickler = _ClassPickler(buffer)
+    try:
+        pickler.dump(cls)
+    except MemoryError:
+        raise
+    except Exception as error:  # Whatever a user's type raises when it is pickled.
+        raise TypeError(
+            f"The class {cls.__qualname__} cannot go to replicas, since {where_used(cls, pickler.last)} cannot be "
+            f"pickled: {type(error).__name__}: {said(error)}. Create it where it is used, or leave it out of the "
+            f"class."
+        ) from error
+    if goes_by_value(cls):
+        _encoded_classes[cls] = version_of(cls), buffer.getvalue()
+    return buffer.getvalue()
+
+
+def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
+    raise pickle.UnpicklingError(f"{version[1]} is to be found by an ``Unpickler``, which knows other classes")
+
+
+def _handle_of(ensemble: str, info: Any) -> Any:
+    raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
+
+
+_sentinels: dict[str, object] = {}
+_sentinel_names: dict[object, str] = {}
+
+
+def _sentinel(name: str) -> object:
+    """Return the sentinel of a name. It has no state, so all executors of a process may share it."""
+    sentinel = _sentinels.setdefault(name, object())
+    _sentinel_names[sentinel] = name
+    return sentinel
+
+
+def imported(module: str, name: str = "") -> Any:
+    """Import a module, and return it, or what it has under a qualified name. Raises MissingCode."""
+    try:
+        found = _internals.subimport(module)
+        return attrgetter(name)(found) if name else found
+    except (ImportError, AttributeError) as error:
+        what = f"{module}.{name}" if name else module
+        why = error if isinstance(error, ImportError) else f"{module} has no such name"
+        raise MissingCode(f"{what} cannot be imported here: {why}", name=module) from error
+
+
+#: Functions to call while unpickling, instead of the ones with this module and name.
+Makers = Mapping[tuple[str, str], Callable[..., Any]]
+
+
+class Finder:
+    """Finds what a pickle refers to: ``resolve`` gives the object for a handle, and ``makers`` replace functions."""
+
+    def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
+        self._given = makers
+        self._resolve = resolve
+
+    @property
+    def _makers(self) -> Makers:
+        """The makers, created on first use: most values need none."""
+        if callable(self._given):
+            self._given = self._given()
+        return self._given
+
+    def persistent_load(self, pid: Any) -> Any:
+        """See ``pickle.Unpickler``."""
+        if type(pid) is bytearray:
+            return pid
+        if self._resolve is None:
+            raise pickle.UnpicklingError("a handle is not allowed in this value")
+        return self._resolve(*pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        """See ``pickle.Unpickler``."""
+        if name == tagged.__name__ and module == tagged.__module__:
+            return self._tagged
+        if name == "subimport" and module == _internals.__name__:
+            return imported
+        if name == _class_of.__name__ and module == __name__:
+            return self._class_of
+        if name == _handle_of.__name__ and module == __name__:
+            return self._resolve
+        find: Any = self._makers.get(IMPORTED, imported)
+        return self._makers.get((module, name)) or find(*MOVED.get((module, name), (module, name)))
+
+    def _tagged(self, tag: str, version: int) -> Any:
+        return self.find_class(*home_of(tag, version))
+
+    def _class_of(self, version: tuple[Any, ...], encoded: bytes) -> Any:
+        known = self._makers[KNOWN](Version(*version))
+        return Unpickler(io.BytesIO(encoded), self._makers, self._resolve).load() if known is None else known
+
+
+class Unpickler(pickle.Unpickler):
+    """Unpickles values with a ``Finder``."""
+
+    def __init__(
+        self,
+        file: io.BytesIO | ChunkedReader,
+        makers: Makers | Callable[[], Makers],
+        resolve: Callable[[Any, Any], Any] | None = None,
+    ) -> None:
+        super().__init__(file)
+        self._finder = Finder(makers, resolve)
+
+    def persistent_load(self, pid: Any) -> Any:
+        """See ``pickle.Unpickler``."""
+        return self._finder.persistent_load(pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        """See ``pickle.Unpickler``."""
+        return self._finder.find_class(module, name)
+
+
+#: Key in ``Makers`` of the function that returns the class of a version, or None if there is none yet.
+KNOWN = ("", "known")
+#: Key in ``Makers`` of a function to call instead of ``imported``.
+IMPORTED = ("", "imported")
+
+
+#: cloudpickle's functions that create classes and TypeVars, and which of their arguments is the identity.
+TRACKED: dict[Callable[..., Any], int] = {
+    _internals._make_skeleton_class: 4,
+    _internals._make_skeleton_enum: 5,
+    _internals._make_typevar: 5,
+}
+
+
+def version_from(sent: Any) -> Version:
+    """Return the version from the identity that ``CodePickler`` sent."""
+    return Version(*sent) if type(sent) is tuple else Version(sent, "")
+
+
+def came_by_value(cls: type) -> bool:
+    """Return whether this class was pickled by value before."""
+    return sent_version(cls) is not None or cls in _internals._DYNAMIC_CLASS_TRACKER_BY_CLASS
+
+
+class _OwnTypes:
+    """The classes of a process that reads a result: its own, wherever it has them.
+
+    A received class is replaced by the one that its module has under that name, in whatever version, for every value
+    that fits into its fields. A Ray worker has classes of its driver's script that are in no module: these are found by
+    version among the subclasses of their base.
+    """
+
+    def __init__(self) -> None:
+        #: Classes that were created here and do not have their attributes yet.
+        self._empty: dict[type, Version] = {}
+        #: This process's classes that have other fields than the received ones, by name.
+        self.edited: dict[str, type] = {}
+
+    def makers(self) -> Makers:
+        return {
+            KNOWN: lambda version: self._if_alike(version, _named_class(*version.place.partition(":")[::2])),
+            (_internals.__name__, "_make_skeleton_class"): self._make_class,
+            (_internals.__name__, "_make_skeleton_enum"): self._make_enum,
+            (_internals.__name__, "_make_typevar"): self._make_typevar,
+            (_internals.__name__, "_class_setstate"): self._fill,
+        }
+
+    def converted(self, value: Any) -> Any:
+        version = sent_version(type(value))
+        own = None if version is None else self.edited.get(version.place)
+        converted = None if own is None else as_instance_of(own, value)
+        return value if converted is None else converted
+
+    def _if_alike(self, version: Version, own: Any) -> Any:
+        if own is None or version.fields in (None, known_fields(own)) or issubclass(own, BaseException):
+            return own
+        if version.place:
+            self.edited[version.place] = own
+        return None
+
+    def _make_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
+        version, module = version_from(sent), namespace.get("__module__")
+        own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
+        own = _built.get(version.id) if own is None else own
+        make: Any = _internals._make_skeleton_class
+        return self._made(version, make(meta, name, bases, namespace, None, extra)) if own is None else own
+
+    def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
+        version = version_from(sent)
+        own = _own_class(version, module, qualname, bases)
+        if own is not None:
+            return own
+        return self._made(version, make_enum(bases, name, qualname, members, module, None, extra))
+
+    def _make_typevar(self, *args: Any) -> Any:
+        *rest, sent = args
+        module, _, name = version_from(sent).place.partition(":")
+        own = found_at(module, name)
+        return own if isinstance(own, TypeVar) else _internals._make_typevar(*rest, None)
+
+    def _made(self, version: Version, cls: Any) -> Any:
+        self._empty[cls] = version
+        return cls
+
+    def _fill(self, cls: type, state: Any) -> type:
+        version = self._empty.pop(cls, None)
+        if version is not None:
+            members, slots = state
+            _internals._class_setstate(cls, (fill_enum(cls, members), slots))
+            set_version(cls, version)
+            _built[version.id] = cls
+        return cls
+
+
+def _named_class(module: object, qualname: str) -> Any:
+    named = found_at(module, qualname)
+    return named if isinstance(named, type) and named.__module__ == module else None
+
+
+def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
+    """Return this process's own class for a received one, or None."""
+    named = _named_class(module, qualname)
+    if named is not None and version.place:
+        return named
+    name = qualname.rpartition(".")[2]
+    same_name = [
+        each
+        for each in reversed(type.__subclasses__((*resolve_bases(bases), object)[0]))  # Newest first.
+        if each.__name__ == name and each.__module__ == module
+    ]
+    for each in same_name:
+        # A class defined in a function is not the one that the module defines under the same name.
+        is_another = "<locals>" in qualname and each.__qualname__ == name and found_at(module, name) is each
+        if version_of(each).id == version.id and not is_another:
+            return each
+    if named is not None:
+        return named
+    return next((each for each in same_name if version.place and name_of(each) == version.place), None)
+
+
+#: The classes that were created for results, by version.
+_built: WeakValueDictionary[Any, type] = WeakValueDictionary()
+
+
+def _is_plain(value: Any) -> bool:
+    kind = type(value)
+    return kind in PLAIN_TYPES or (kind is tuple and all(type(item) in PLAIN_TYPES for item in value))
+
+
+def encode(value: Any, referred: list[Reference] | None = None, objects: Callable[[], Objects] = dict) -> bytes:
+    """Pickle a value and add the handles in it to ``referred``. Raises whatever its pickling raises.
+
+    ``objects`` are replicated objects that become handles; see ``_ClassPickler``.
+    """
+    if _is_plain(value):
+        return pickle.dumps(value, _PROTOCOL)
+    buffer = io.BytesIO()
+    pickler = _Pickler(buffer)
+    pickler.referred, pickler.objects = referred, objects
+    pickler.dump(value)
+    return buffer.getvalue()
+
+
+def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
+    """Encode a call's arguments. ``referred`` is as in ``encode``.
+
+    None take no bytes, and numbers and texts go as MessagePack. All others are pickled: as a tuple if they are all
+    positional, else as [args, kwargs].
+    """
+    if not args and not kwargs:
+        return b""
+    if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
+        try:
+            return encode_plain((args, kwargs))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
+    return encode([args, kwargs] if kwargs else args, referred)
+
+
+def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """Decode what ``encode_arguments`` returned, unless it is a pickle."""
+    if not data:
+        return (), {}
+    return _decode_plain_arguments(data) if data[0] == _PAIR else None
+
+
+def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
+    """Decode a result in the process of the caller. ``resolve`` makes a handle from what stands for an object."""
+    own = _OwnTypes()
+    result = Unpickler(io.BytesIO(data), own.makers, resolve).load()
+    return Converting(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load() if own.edited else result
+
+
+def builtin_base(cls: type[BaseException]) -> Any:
+    """Return the first builtin class in an exception class's MRO."""
+    return next(base for base in cls.__mro__ if base.__module__ == "builtins")
+
+
+def _needs_rebuilding(cls: type[BaseException]) -> bool:
+    """Return whether pickle would call a user's ``__init__`` with the arguments of ``Exception``."""
+    builtin = builtin_base(cls)
+    return builtin is not cls and (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
+
+
+def rebuild_error(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
+    """Create an exception without calling its class's own ``__init__``."""
+    builtin = builtin_base(cls)
+    try:
+        error: BaseException = builtin.__new__(cls, *args)
+        builtin.__init__(error, *args)
+    except TypeError:  # A base such as UnicodeDecodeError, which requires its own arguments.
+        error = Exception.__new__(cls)
+        error.args = args
+    return error
+
+
+# Three attempts at encoding an exception: all of it, with ``repr`` for what cannot be pickled, and its text only.

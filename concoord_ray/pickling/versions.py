@@ -1,0 +1,621 @@
+"""Which code is sent by value, and its versions: the same code has the same version, whichever process sends it.
+
+A class is sent by value if it is not installed, or is of the package of a replicated class. Every process that imports
+its module, runs its script or reruns a notebook cell has its own class object, and Ray may have copied that once more
+for a worker. All of these have the same ``Version``: a digest of the class's code and constants, and of all code that
+it reaches and that is sent by value too. So editing a class, or a helper that it uses, makes another version of it.
+
+The digest must be equal in all processes that run the same code, also for Ray's copies. So it leaves out line numbers,
+file names, docstrings, annotations of functions, and the function in which a class was defined. Two classes that are
+equal in all the rest are one class to replicas, as are two ``namedtuple("Point", "x y")`` of one module.
+
+This module also replaces ``functools``' caches and dispatchers in replicated code, since Python's own cannot be
+pickled, and a cache that only some replicas have would make them differ: one that was just restored, or that has
+answered a read, from the others. So a function with ``lru_cache`` remembers results only while one command is executed.
+Commands store the value of a ``cached_property`` as part of the object's state, and reads do not store it. Outside of
+replicated code both work as usual.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import dis
+import enum
+import functools
+import hashlib
+import sys
+import sysconfig
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import (
+    CellType,
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
+from typing import Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
+
+import cloudpickle
+from cloudpickle import cloudpickle as _internals
+
+from concoord_ray.pickling.digest import PLAIN, digest
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
+from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.methods import without_additions
+
+LruCache: type = type(functools.lru_cache(len))
+_dispatcher: Any = functools.singledispatch(len)
+
+_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
+#: Folders of installed packages, in every Python installation and every home directory.
+_SITES = frozenset({"site-packages", "dist-packages"})
+_OURS = __name__.split(".", maxsplit=1)[0]
+#: Packages that every replica has, in whichever folder.
+_NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
+#: Packages of replicated classes, which are sent by value even if they are installed.
+_pinned: set[str] = set()
+_by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
+#: Limit on each attribute of a class, or global of a function, that is digested, in nodes of a digest.
+_BUDGET = 20_000
+
+#: The names with double underscores that count though they are no methods.
+_DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
+
+#: Names that digested code uses of each module that is sent by value.
+_used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
+
+_OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
+
+#: Names of classes that no module has, such as Ray's copies, which keep only the last part of theirs.
+_copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+#: Methods that change a list, set, dict or deque.
+_CHANGING = frozenset(
+    {
+        "add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "popitem", "popleft", "remove",
+        "setdefault", "sort", "update",
+    }
+)  # fmt: skip
+_SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
+
+
+class CommandCache:
+    """``functools.lru_cache`` with a cache that is cleared when the next command is executed."""
+
+    def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, typed: bool = False) -> None:
+        functools.update_wrapper(self, function)
+        self._parameters = maxsize, typed
+        self._cached: Any = None
+        self._command: CallContext | None = None
+
+    def __reduce__(self) -> Any:
+        return _new_cache, (), {**vars(self), "_cached": None, "_command": None}
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the function's result, from this command's cache if it is there."""
+        return self._now()(*args, **kwargs)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else MethodType(self, instance)
+
+    def _now(self) -> Any:
+        command = executing()
+        if self._cached is None or command is not self._command:
+            maxsize, typed = self._parameters
+            self._cached, self._command = functools.lru_cache(maxsize, typed)(self.__wrapped__), command  # type: ignore[attr-defined]
+        return self._cached
+
+    def cache_info(self) -> Any:
+        """See ``functools.lru_cache``."""
+        return self._now().cache_info()
+
+    def cache_parameters(self) -> dict[str, Any]:
+        """See ``functools.lru_cache``."""
+        return {"maxsize": self._parameters[0], "typed": self._parameters[1]}
+
+    def cache_clear(self) -> None:
+        """See ``functools.lru_cache``."""
+        self._cached = None
+
+
+def _new_cache() -> CommandCache:
+    return CommandCache.__new__(CommandCache)
+
+
+class StateProperty(functools.cached_property[Any]):
+    """A ``functools.cached_property`` whose value is part of the state: reads compute it without storing it."""
+
+    def __reduce__(self) -> Any:
+        return StateProperty, (self.func,), {"attrname": self.attrname}
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        command = executing()
+        if instance is not None and command is not None and isinstance(command.effects, ReadOnlyEffects):
+            return self.func(instance)
+        return super().__get__(instance, owner)
+
+
+def replicable(member: Any) -> Any:
+    """Return the replacement for a ``functools`` cache in replicated code; anything else as it is."""
+    kind = type(member)
+    if kind is LruCache:
+        return CommandCache(member.__wrapped__, **member.cache_parameters())
+    if kind is functools.cached_property:
+        made = StateProperty(member.func)
+        made.attrname = member.attrname
+        return made
+    return member
+
+
+def is_dispatcher(function: FunctionType) -> bool:
+    """Whether a function was made by ``functools.singledispatch``."""
+    return function.__code__ is _dispatcher.__code__
+
+
+def reduce_dispatcher(function: Any) -> tuple[Any, ...]:
+    """Return how to pickle a dispatcher made by ``functools.singledispatch``, without its cache."""
+    return _new_dispatcher, (), dict(function.registry), None, None, _fill_dispatcher
+
+
+def _new_dispatcher() -> Any:
+    return functools.singledispatch(len)  # Replaced by ``_fill_dispatcher``.
+
+
+def _fill_dispatcher(dispatcher: Any, registry: dict[type, Callable[..., Any]]) -> None:
+    for cls, function in registry.items():
+        dispatcher.register(cls, function)
+    functools.update_wrapper(dispatcher, registry[object])
+
+
+class Version(NamedTuple):
+    """The identity of a class, equal in every process."""
+
+    id: bytes
+    #: "module:Outer.Inner" if a process that imports the module, or runs the script, finds the class there; else empty.
+    place: str
+    #: Place and id of each class that its code reaches.
+    uses: tuple[tuple[str, bytes], ...] = ()
+    #: See ``fields_of``. None in logs that were written with state format 6.
+    fields: tuple[str, ...] | None = None
+
+
+#: Each class's version, after the ``_methods`` that it was computed from: None if it is never computed again.
+_versions: WeakKeyDictionary[Any, tuple[tuple[int, ...] | None, Version]] = WeakKeyDictionary()
+
+
+def pin(module: str) -> None:
+    """Send a module's top-level package by value from now on, so that updating it on a node changes no object."""
+    package = module.partition(".")[0]
+    if package not in _pinned and package not in _NEVER_SENT and package not in sys.stdlib_module_names:
+        _pinned.add(package)
+        if not _by_value.get(package, True):
+            del _by_value[package]
+
+
+def ship_by_value(package: str) -> bool:
+    """Return whether a top-level package is sent by value: it is if it is pinned, or not installed."""
+    if package not in _by_value:
+        module = sys.modules.get(package)
+        if module is None:
+            return False
+        file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
+        _by_value[package] = file is not None and (package in _pinned or not is_installed(file))
+        if _by_value[package]:
+            cloudpickle.register_pickle_by_value(module)
+    return _by_value[package]
+
+
+def is_installed(file: str) -> bool:
+    """Return whether a file belongs to Python or to an installed package, in whichever folder it was installed."""
+    path = Path(file)
+    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(place) for place in _INSTALLED):
+        return True
+    return any(part.name in _installed_in(part.parent) for part in (path, *path.parents))
+
+
+@functools.cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Return the files and folders that installers have put into a folder, as ``pip install --target`` does."""
+    records = (record.read_text("utf-8", "replace") for record in folder.glob("*.dist-info/RECORD"))
+    return frozenset(line.partition(",")[0].partition("/")[0] for record in records for line in record.splitlines())
+
+
+def is_compiled(module: Any) -> bool:
+    """Return whether a module of a package that is sent by value is an extension module, which cannot be sent."""
+    if not isinstance(module, str) or not _by_value.get(module.partition(".")[0]):
+        return False
+    return str(getattr(sys.modules.get(module), "__file__", "")).endswith((".so", ".pyd"))
+
+
+def goes_by_value(code: Any) -> bool:
+    """Return whether a class, function, module, TypeVar, or function with a cache is pickled by value."""
+    module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
+    if isinstance(module, str):
+        ship_by_value(module.partition(".")[0])
+        if module in ("builtins", f"{_OURS}.api.shipped") or is_compiled(module):  # Executors never import ``shipped``.
+            return False
+        if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
+            return True  # It was received, and this process has imported a module of the same name.
+    if not issubclass(type(code), (type, FunctionType, ModuleType)):
+        found = _internals._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
+        return found is None or _internals._is_registered_pickle_by_value(found[0])
+    return not _internals._should_pickle_by_reference(code)
+
+
+def found_at(module: object, qualname: str) -> Any:
+    """Return what a module of this process has under a qualified name, None if there is nothing."""
+    found: Any = sys.modules.get(module) if isinstance(module, str) else None
+    for name in qualname.split("."):
+        found = getattr(found, name, None)
+    return found
+
+
+def version_of(code: Any) -> Version:
+    """Return the version of a class or TypeVar that is sent by value."""
+    kept = _versions.get(code)
+    if kept is None or kept[0] not in (None, _methods(code)):
+        read_again(code)
+        kept = _versions[code]
+    return kept[1]
+
+
+def read_again(code: Any) -> None:
+    """Compute the version of a class again, whatever was changed in it."""
+    _versions.pop(code, None)
+    _read(code)
+
+
+def set_version(code: Any, version: Version) -> None:
+    """Record the version of a class that was received. It stays the same however the class changes here."""
+    _versions[code] = None, version
+
+
+def sent_version(code: Any) -> Version | None:
+    """Return the version of a class that was received; None if the class was defined here."""
+    methods, version = _versions.get(code, ((), None))
+    return version if methods is None else None
+
+
+def _methods(code: Any) -> tuple[int, ...]:
+    """Return a class's methods, by address: replacing one changes its version. Other attributes may be counters."""
+    return tuple(address(member) for member in getattr(code, "__dict__", {}).values() if address(type(member)) in _CODE)
+
+
+def _read(root: Any) -> None:
+    """Compute the versions of a class and of all others that it reaches."""
+    graph = _Graph(root)
+    ids = {
+        index: hashlib.blake2b(graph.tokens[index] + b"".join(sorted(graph.reached_by(index))), digest_size=16).digest()
+        for index, node in enumerate(graph.nodes)
+        if type(node) is not FunctionType
+    }
+    kept = {index: _versions[graph.nodes[index]][1] for index in ids if graph.nodes[index] in _versions}
+    ids.update({index: version.id for index, version in kept.items()})  # A version that was sent before is kept.
+    places = {index: _place_of(graph.nodes[index]) for index in ids}
+    uses: dict[int, tuple[tuple[str, bytes], ...]] = {}  # One tuple for all that reach one another.
+    for index, id_ in ids.items():
+        if index in kept:
+            continue
+        bits = graph.reach[index]
+        if bits not in uses:
+            uses[bits] = tuple(sorted((places[i], ids[i]) for i in ids if places[i] and bits >> i & 1))
+        node = graph.nodes[index]
+        _versions[node] = _methods(node), Version(id_, places[index], uses[bits], fields_of(node))
+
+
+def fields_of(cls: Any) -> tuple[str, ...]:
+    """Return the attributes that make up a value of a class: those that it compares, or has fixed places for."""
+    if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
+        return ()
+    if issubclass(cls, tuple):
+        return tuple(getattr(cls, "_fields", ()))
+    members = {name: each for base in reversed(cls.__mro__) for name, each in without_additions(vars(base)).items()}
+    slots = sorted(name for name, each in members.items() if type(each) is MemberDescriptorType and name[:2] != "__")
+    compare, init = members["__eq__"], members["__init__"]
+    if "__dataclass_fields__" in members and (slots or type(compare) is FunctionType):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if declared := members.get("__match_args__") if type(compare) is FunctionType else None:
+        return tuple(declared)
+    if slots or type(compare) is not FunctionType or type(init) is not FunctionType:
+        return tuple(slots)
+    return tuple(sorted({step.argval for step in dis.get_instructions(init) if step.opname == "STORE_ATTR"}))
+
+
+class _Graph:
+    """The classes and functions that one class reaches, of those that are sent by value.
+
+    Each has a token of its own content, in which the others appear by name. So the digest does not depend on how they
+    refer to one another, nor on how many copies of a function the classes of a Ray worker have.
+    """
+
+    def __init__(self, root: Any) -> None:
+        self.nodes = [root]
+        self.tokens: list[bytes] = []
+        #: Nodes reachable from each, as the bits of an int.
+        self.reach: list[int] = []
+        places = {address(root): 0}
+        following: list[list[int]] = []
+        for node in self.nodes:  # The loop appends to it.
+            met: dict[int, Any] = {}
+            instead = functools.partial(_instead, met)
+            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(node))
+            self.tokens.append(b"".join(parts))
+            for at, each in met.items():
+                if at not in places:
+                    places[at] = len(self.nodes)
+                    self.nodes.append(each)
+            following.append([places[at] for at in met])
+            self.reach.append(1 << len(self.reach))
+        while self._spread(following):
+            pass
+
+    def _spread(self, following: list[list[int]]) -> bool:
+        """Add to each node's reach what its successors reach; return False if nothing changed."""
+        before = self.reach.copy()
+        for index in reversed(range(len(following))):
+            for each in following[index]:
+                self.reach[index] |= self.reach[each]
+        return self.reach != before
+
+    def reached_by(self, index: int) -> set[bytes]:
+        return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
+
+
+def where_used(cls: type, thing: Any) -> str:
+    """Say, for an error message, through which attribute or global a class refers to a thing."""
+    for node in _Graph(cls).nodes:
+        if type(node) is FunctionType:
+            names = _internals._extract_code_globals(node.__code__)
+            found = [name for name in names if node.__globals__.get(name) is thing]
+            if found:
+                return f"the global {found[0]!r}, which {node.__qualname__} uses,"
+        else:
+            found = [name for name, member in getattr(node, "__dict__", {}).items() if member is thing]
+            if found:
+                return f"the attribute {node.__qualname__}.{found[0]}"
+    return f"an object of {type(thing).__qualname__}"
+
+
+# The digested parts of a class or function.
+
+
+def _instead(met: dict[int, Any], value: Any) -> list[Any] | None:
+    """Return the parts by which code counts. Code sent by value counts by name, and is added to ``met``."""
+    kind = type(value)
+    if kind is FunctionType or issubclass(kind, (type, TypeVar)):
+        if not goes_by_value(value):
+            return None
+        met[address(value)] = value
+        return [name_of(value)]
+    parts = _PARTS.get(address(kind))
+    return None if parts is None else parts(value)
+
+
+def _content_of(node: Any) -> list[Any]:
+    if type(node) is FunctionType:
+        return [node.__qualname__, *_of_function(node)]
+    if issubclass(type(node), TypeVar):
+        return [name_of(node), node.__bound__, node.__constraints__, node.__covariant__, node.__contravariant__]
+    members = {name: member for name, member in without_additions(vars(node)).items() if _counts(node, name, member)}
+    if issubclass(node, enum.Enum):
+        names = node.__members__
+        members = {name: member for name, member in members.items() if name not in names and not _is_sunder(name)}
+        members[""] = [(name, member._value_) for name, member in names.items()]
+    for name in {name for member in members.values() for code in _codes_in(member) for name in changed_by(code)}:
+        if name in members and address(type(members[name])) not in _CODE:
+            members[name] = type(members[name])
+    return [name_of(node), type(node), node.__bases__, sorted(members), *(members[name] for name in sorted(members))]
+
+
+def _counts(cls: type, name: str, member: Any) -> bool:
+    """Return whether an attribute of a class is content, and not bookkeeping of Python or of a library."""
+    if name.startswith("__") and name.endswith("__") and address(type(member)) not in _CODE:
+        return name in _DATA and bool(member)  # Python makes empty annotations when they are read.
+    if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
+        return False
+    inherited = [vars(base)[name] for base in cls.__bases__ if name in vars(base)]
+    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Not in a copy.
+
+
+def _is_same_constant(one: Any, other: Any) -> bool:
+    return address(type(one)) in PLAIN and type(one) is type(other) and repr(one) == repr(other)
+
+
+def _is_sunder(name: str) -> bool:
+    """Return whether a name belongs to the machinery of Enum, which differs between a class and its copy."""
+    return name[:1] == name[-1:] == "_" and name[1:2] != "_" and name != "_missing_"
+
+
+def _of_function(function: FunctionType) -> list[Any]:
+    if is_dispatcher(function):
+        return [dict(function.registry)]  # type: ignore[attr-defined]
+    code, given = function.__code__, function.__globals__
+    names, changed = list(_names_in(code)), set(changed_by(code))
+    cells = [_of_cell(cell) for cell in function.__closure__ or ()]
+    used = {
+        name: type(given[name]) if name in changed else _used(given[name], names)
+        for name in sorted(_internals._extract_code_globals(code))
+        if name in given
+    }
+    attributes = sorted(vars(function).items())
+    return [code, function.__defaults__, function.__kwdefaults__, cells, attributes, *used.items()]
+
+
+def _codes_in(member: Any) -> Iterator[CodeType]:
+    parts = _PARTS.get(address(type(member)), lambda function: [function])(member)
+    return (part.__code__ for part in parts if type(part) is FunctionType)
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from _names_in(constant)
+
+
+def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
+    """Return a global as it counts: of a module that is sent by value, only what the code uses."""
+    if type(value) is not ModuleType or not goes_by_value(value):
+        return value
+    if address(value) in inside:  # Modules may import one another.
+        return value.__name__
+    there = [name for name in dict.fromkeys(names) if name in vars(value)]
+    _used_names.setdefault(value, set()).update(there)
+    return [(name, _used(vars(value)[name], names, (*inside, address(value)))) for name in there]
+
+
+def used_part(module: ModuleType) -> dict[str, Any]:
+    """Return what the digested code uses of a module: the rest may be unpicklable, such as a lock."""
+    names = _used_names.get(module, vars(module).keys())
+    return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
+
+
+def _of_code(code: CodeType) -> list[Any]:
+    consts = code.co_consts
+    if consts and type(consts[0]) is str and not code.co_name.startswith("<"):
+        consts = (None, *consts[1:])  # The docstring.
+    return [
+        code.co_name,
+        code.co_argcount,
+        code.co_posonlyargcount,
+        code.co_kwonlyargcount,
+        code.co_flags,
+        code.co_code,
+        consts,
+        code.co_names,
+        code.co_varnames,
+        code.co_freevars,
+        code.co_cellvars,
+        getattr(code, "co_exceptiontable", b""),
+    ]
+
+
+def _of_cell(cell: CellType) -> list[Any]:
+    try:
+        return [cell.cell_contents]
+    except ValueError:  # Empty.
+        return []
+
+
+_PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
+    CodeType: _of_code,
+    CellType: _of_cell,
+    LruCache: lambda found: [found.__wrapped__, found.cache_parameters()],
+    MappingProxyType: lambda proxy: [dict(proxy)],
+    property: lambda found: [found.fget, found.fset, found.fdel],
+    classmethod: lambda found: [found.__func__],
+    staticmethod: lambda found: [found.__func__],
+}
+_PARTS = {address(kind): parts for kind, parts in _PARTS_OF.items()}
+_CODE = frozenset({address(FunctionType), address(property), address(classmethod), address(staticmethod)})
+
+
+# Names of classes.
+
+
+def _place_of(code: Any) -> str:
+    """Return the ``Version.place`` of a class; of a copy in a Ray worker the original's, if it can be found."""
+    module, name = code.__module__, getattr(code, "__qualname__", code.__name__)
+    found = found_at(module, name)
+    if found is None and "<locals>" not in name and (module == "__main__" or module not in sys.modules):
+        return "" if issubclass(type(code), TypeVar) else name_of(code)
+    return f"{module}:{name}" if found is code else ""
+
+
+def name_of(code: Any) -> str:
+    """Return module and qualified name as in ``Version.place``, without the function in which it was defined."""
+    if issubclass(type(code), TypeVar):
+        return str(code.__name__)  # Its copies have another module.
+    name = code.__qualname__
+    if "." not in name and issubclass(type(code), type) and found_at(code.__module__, name) is None:
+        if code not in _copies:
+            _name_copies(code.__module__)
+        name = _copies.get(code, name)
+    return f"{code.__module__}:{name.rpartition('<locals>.')[2]}"
+
+
+def _name_copies(module: str) -> None:
+    """Find the qualified names of a module's classes through the classes that have them as attributes."""
+    todo, seen = [object], {address(object)}
+    for base in todo:  # The loop appends to it.
+        new = [each for each in type.__subclasses__(base) if address(each) not in seen]
+        seen.update(map(address, new))
+        todo.extend(new)
+    classes = [each for each in todo if each.__module__ == module]
+    outer: dict[int, type] = {}
+    for each in classes:
+        for name, inner in vars(each).items():
+            if issubclass(type(inner), type) and name == inner.__name__ and inner is not each:
+                outer[address(inner)] = each
+    for each in classes:
+        names, at = [each.__qualname__], outer.get(address(each))
+        while at is not None and at.__qualname__ not in names:
+            names.append(at.__qualname__)
+            at = outer.get(address(at))
+        _copies[each] = ".".join(reversed(names))
+
+
+def changed_by(code: CodeType) -> Iterator[str]:
+    """Yield the globals, and attributes of objects other than ``self``, that code sets or whose contents it changes.
+
+    Such variables look like constants, but are counters, registers or caches. They are found in the bytecode, by name
+    alone.
+    """
+    steps = list(dis.get_instructions(code))
+    for index, step in enumerate(steps):
+        if step.opname == "STORE_GLOBAL":
+            yield step.argval
+        elif step.opname == "STORE_ATTR":
+            if not _is_object(steps[_before(steps, index, 0)]):
+                yield step.argval
+        elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
+            yield from _shared(steps[_before(steps, index, 1)])
+        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _CHANGING and index:
+            yield from _shared(steps[index - 1])
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from changed_by(constant)
+
+
+def _is_object(step: dis.Instruction) -> bool:
+    """Return whether the step loads a variable with an object, not the class that a class method receives."""
+    name = step.argval[-1] if isinstance(step.argval, tuple) else step.argval  # Python 3.13 may load two at once.
+    return step.opname.startswith("LOAD_FAST") and name not in ("cls", "klass")
+
+
+def _shared(step: dis.Instruction) -> Iterator[str]:
+    if step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_DEREF"):
+        yield step.argval
+
+
+def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
+    """Return the index of the step that loads what the step at ``index`` changes, below ``skipped`` operands."""
+    if steps[index - 1].opname in _SWAPS:  # As in ``x.y += 1``: the new value lies above the object.
+        while steps[index - 1].opname in _SWAPS:
+            index -= 1
+        skipped += 1
+    for _ in range(skipped):
+        height = 0
+        while height != 1 and index:
+            index -= 1
+            height += dis.stack_effect(steps[index].opcode, steps[index].arg, jump=False)
+    return max(0, index - 1)
+
+
+PYTHON = sys.version_info[:2]
+
+
+class OtherPython(LookupError):
+    """Code is needed that another version of Python has compiled. ``place`` is "module:Class" if it is a class."""
+
+    def __init__(self, what: str, python: tuple[int, ...], place: str = "") -> None:
+        super().__init__(
+            f"the code of {what} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: give the "
+            f"object its class again, with concoord.upgrade, in a process that has imported that code"
+        )
+        self.place = place

@@ -1,0 +1,120 @@
+"""Long byte strings that are kept in pieces, so that snapshots are written, sent and read without being copied."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+
+#: The most bytes copied at once: a tenth of a millisecond.
+_BLOCK_BYTES = 1 << 20
+
+
+class ChunkedBytes:
+    """A long string of bytes, kept in pieces. It is a file to append to; ``reader`` returns files to read from it.
+
+    Large values are not copied: a pickler passes ``bytes`` of 64 KiB or more through as they are. So the snapshot of a
+    hundred values of a megabyte refers to those very values, and takes no memory of its own.
+
+    A piece never changes once it was added. What is not ``bytes`` could be changed by its owner, so it is copied.
+    """
+
+    __slots__ = ("_begins", "_size", "pieces")
+
+    def __init__(self, pieces: Iterable[bytes] = ()) -> None:
+        #: The contents in order. No piece is empty.
+        self.pieces: list[bytes] = []
+        self._begins: list[int] = []
+        self._size = 0
+        for piece in pieces:
+            self._append(piece)
+
+    @classmethod
+    def of(cls, data: bytes | ChunkedBytes) -> ChunkedBytes:
+        """Return the same bytes as chunked bytes."""
+        return data if isinstance(data, ChunkedBytes) else cls((data,))
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self.pieces)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ChunkedBytes) and bytes(self) == bytes(other)
+
+    __hash__ = None  # type: ignore[assignment]  # Mutable.
+
+    def write(self, data: bytes | bytearray | memoryview) -> int:
+        """Append; see ``pickle.Pickler``."""
+        if type(data) is bytes:
+            self._append(data)
+            return len(data)
+        with memoryview(data) as view, view.cast("B") as octets:
+            for begin in range(0, len(octets), _BLOCK_BYTES):
+                self._append(bytes(octets[begin : begin + _BLOCK_BYTES]))
+            return len(octets)
+
+    def cut(self, begin: int, size: int) -> bytes:
+        """Return up to ``size`` bytes from an offset on; fewer at the end."""
+        return b"".join(self._parts(begin, size))
+
+    def section(self, begin: int, size: int) -> ChunkedBytes:
+        """Return what ``cut`` does, without joining the pieces."""
+        return ChunkedBytes(self._parts(begin, size))
+
+    def reader(self, begin: int = 0) -> ChunkedReader:
+        """Return a file that reads from an offset on. Nothing may be appended meanwhile."""
+        return ChunkedReader(self, begin)
+
+    def _append(self, piece: bytes) -> None:
+        if piece:
+            self.pieces.append(piece)
+            self._begins.append(self._size)
+            self._size += len(piece)
+
+    def _parts(self, begin: int, size: int) -> Iterator[bytes]:
+        """Yield the parts of a section; a piece that lies in it completely is not copied."""
+        place = bisect_right(self._begins, begin) - 1
+        while size > 0 and begin < self._size:
+            piece, first = self.pieces[place], begin - self._begins[place]
+            part = piece[first : first + size]
+            yield part
+            begin += len(part)
+            size -= len(part)
+            place += 1
+
+
+class ChunkedReader:
+    """The file methods that ``pickle.Unpickler`` calls."""
+
+    __slots__ = ("_at", "_chunks")
+
+    def __init__(self, chunks: ChunkedBytes, begin: int) -> None:
+        self._chunks = chunks
+        self._at = begin
+
+    def read(self, size: int, /) -> bytes:
+        """Return the next ``size`` bytes, or as many as are left."""
+        data = self._chunks.cut(self._at, size)
+        self._at += len(data)
+        return data
+
+    def readinto(self, buffer: memoryview, /) -> int:
+        """Fill the buffer with the next bytes, as far as there are any; return how many."""
+        filled = 0
+        while filled < len(buffer):
+            data = self.read(min(_BLOCK_BYTES, len(buffer) - filled))
+            if not data:
+                break
+            buffer[filled : filled + len(data)] = data
+            filled += len(data)
+        return filled
+
+    def readline(self) -> bytes:
+        """Return the bytes up to and including the next newline. Only damaged pickles ask for lines."""
+        octets = []
+        while octet := self.read(1):
+            octets.append(octet)
+            if octet == b"\n":
+                break
+        return b"".join(octets)

@@ -1,0 +1,517 @@
+"""The records of the log, and the messages between clients and replicas.
+
+A client's request is an ``Entry``: one command of one session, numbered by the client. The leader stamps the waiting
+entries as one ``Batch``, the value of one slot. ``Entry.command`` stays bytes until the executor decodes it.
+
+Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time (leases, deadlines), which
+advances from the last applied stamp at the leader's monotonic rate; ``wall_ns`` is for ``concoord.now()`` alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum, IntFlag
+from typing import NamedTuple, Union
+
+import msgspec
+
+from concoord_ray.paxos.messages import Member, is_stop_sign
+
+#: ``Verdict.entry`` before the first entry of a slot, while timers fire; and after the last one.
+BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
+#: ``Verdict.slot`` of a fault in a read or a snapshot, until the leader proposes it.
+OUTSIDE_LOG = -1
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has.
+
+    Session 0 stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
+    """
+
+    session: int
+    seq: int
+    acks: tuple[tuple[int, int], ...]
+    command: bytes
+
+
+class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A read that a leader has accepted and not answered."""
+
+    entry: Entry
+    #: Slots from this one on were stamped after the read arrived.
+    since_slot: int = -1
+
+
+class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
+    """A fault of user code. Once it is in the log, its objects are quarantined from before ``entry`` of ``slot`` on.
+
+    That slot may be earlier than the one that carries the verdict (Rule R21).
+    """
+
+    objects: tuple[int, ...]
+    method: str
+    #: What the method did, as in "crashed its process".
+    cause: str
+    slot: int = OUTSIDE_LOG
+    entry: int = BEFORE_ENTRIES
+    #: Whether the replica lacks code or data, which another replica, or this one before a restart, may have had.
+    is_missing_code: bool = False
+    #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
+    answered_below: int = 0
+    #: Whether that is likely, so that they are kept, and executed when the objects are resumed (Rule R22).
+    keeps_calls: bool = False
+    #: If the replicas have diverged: the one whose state all others take over.
+    source: Member | None = None
+
+    def __str__(self) -> str:
+        where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
+        return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
+
+
+class Quarantine(msgspec.Struct, frozen=True):
+    """A quarantined object. ``method`` and ``cause`` may be those of another one, with which it shares state."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    method: str
+    cause: str
+
+    def __str__(self) -> str:
+        name = f"#{self.object_id}" if self.name is None else repr(self.name)
+        return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The value of one slot."""
+
+    stamp_ns: int
+    wall_ns: int
+    entries: tuple[Entry, ...]
+    #: The slot's value if it is a stop-sign; the batch is then otherwise empty.
+    stop_sign: bytes = b""
+    #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
+    #: all replicas, since the pickled sizes of equal results differ between them.
+    crowded: tuple[int, ...] = ()
+    #: The leader had executed every slot below this one; -1 in logs of earlier releases.
+    applied_below: int = -1
+    verdicts: tuple[Verdict, ...] = ()
+    #: What a replay must find again (Rule R24): the last fencing token before ``applied_below``; and (slot, object) of
+    #: each call that raised in the last ``checked_slots`` before it.
+    last_token: int = 0
+    checked_slots: int = 0
+    raised: tuple[tuple[int, int], ...] = ()
+
+
+class _Outline(Batch, frozen=True):
+    """A batch whose entries stay encoded."""
+
+    entries: msgspec.Raw  # type: ignore[assignment]
+
+
+class MethodFlag(IntFlag):
+    """Properties of a method that handles must know."""
+
+    PLAIN = 0
+    #: Runs on the leader without entering the log; still linearizable.
+    READONLY = 1
+    #: Takes ``_concoord_command``.
+    TAKES_COMMAND = 2
+    #: May park its caller.
+    PARKS = 4
+    #: Waits for the loss of a grant. A client that cannot keep its lease answers True by itself.
+    AWAITS_LOSS = 8
+    #: Runs in the caller's process, and calls other methods from there.
+    IN_CALLER = 16
+    #: Waits until its guard holds.
+    GUARDED = 32
+    #: Gives back what its caller took: executed even if the caller is cancelled or times out.
+    GIVES_BACK = 64
+    #: Takes something for its caller: withdrawn when nobody can receive its result any more.
+    TAKES = 128
+    #: A property: a call returns its value.
+    PROPERTY = 256
+
+
+class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
+    """Base of all commands."""
+
+
+class OpenSession(_Command, frozen=True, array_like=True, tag=1):
+    """Open a session with the lease ``ttl_ns``. The result is its number, which is never used again.
+
+    The entry's seq is a random nonce of the client: a retry finds the session that it opened.
+    """
+
+    ttl_ns: int
+    description: str
+
+
+class CloseSession(_Command, frozen=True, array_like=True, tag=2):
+    """End the entry's own session, because its process exits cleanly."""
+
+
+#: ``ExpireSession.seen_slot`` if the process is known to be dead: the session ends whatever it logged.
+NO_SLOT_AFTER = 2**62
+
+
+class ExpireSession(_Command, frozen=True, array_like=True, tag=3):
+    """End ``session``, which was silent for the length of its lease. Void if it logged anything after ``seen_slot``.
+
+    Also proposed by a gateway that saw the process die, with ``NO_SLOT_AFTER``. Replied to only if the entry has a seq.
+    """
+
+    session: int
+    seen_slot: int
+
+
+class Parameter(msgspec.Struct, frozen=True, array_like=True):
+    """A parameter of a method, as shown by ``help``."""
+
+    name: str
+    #: ``inspect.Parameter.kind``.
+    kind: int
+    #: Source text, empty if there is none.
+    annotation: str = ""
+    default: str = ""
+
+
+class Help(msgspec.Struct, frozen=True, array_like=True):
+    """A method's ``help`` text."""
+
+    doc: str
+    #: None if it has no signature.
+    parameters: tuple[Parameter, ...] | None
+    returns: str = ""
+
+
+class About(msgspec.Struct, frozen=True, array_like=True):
+    """A class's description for processes outside the ensemble."""
+
+    #: ``Create.class_id``.
+    class_id: bytes = b""
+    #: "file:line" of its source, empty if unknown.
+    place: str = ""
+    #: By method name, without methods inherited from classes of this package.
+    help: dict[str, Help] = {}
+    #: The module that defines it.
+    module: str = ""
+    #: A digest of its source text, which unlike ``class_id`` is equal under every Python; empty if unknown.
+    source: bytes = b""
+    #: The minor version of the Python that sent it.
+    python: int = 0
+
+
+class Create(_Command, frozen=True, array_like=True, tag=4):
+    """Create an object. ``cls`` is the pickled class (by value), ``args`` the encoded (args, kwargs).
+
+    ``class_id`` is equal for classes of the same name and content.
+    """
+
+    name: str | None
+    get_if_exists: bool
+    class_id: bytes
+    class_name: str
+    cls: bytes
+    methods: dict[str, int]
+    args: bytes
+    owner: str
+    #: "module.Class": an existing object of this name must be of that class. Empty allows any.
+    origin: str = ""
+    #: See ``ObjectInfo.given``.
+    given: dict[str, str] = {}
+    about: About = About()
+
+
+class Upgrade(_Command, frozen=True, array_like=True, tag=18):
+    """Give an object another class; see ``store.upgrade``. The result is its ``ObjectInfo``.
+
+    ``class_name``, ``cls``, ``methods`` and ``about`` are as in ``Create``.
+    """
+
+    object_id: int
+    class_name: str
+    cls: bytes
+    methods: dict[str, int]
+    about: About
+    #: The pickled function that adapts the object, empty if there is none.
+    migrate: bytes = b""
+    #: New versions of classes whose instances the object stores: pickled, by id.
+    classes: dict[bytes, bytes] = {}
+    #: Whether to do it even if the object has, or has had, these versions.
+    force: bool = False
+    #: As ``classes``, but chosen by the caller's process: these alone do not make a new version.
+    spares: dict[bytes, bytes] = {}
+
+
+class Delete(_Command, frozen=True, array_like=True, tag=5):
+    """Delete an object. Calls parked in it fail with ``NoSuchObject``."""
+
+    object_id: int
+
+
+class Call(_Command, frozen=True, array_like=True, tag=6):
+    """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
+
+    ``values`` are the encoded values for ``codec.Placeholder`` arguments, which were ObjectRefs in the caller.
+    """
+
+    object_id: int
+    method: str
+    owner: str
+    args: bytes
+    values: tuple[bytes, ...] = ()
+
+
+class Cancel(_Command, frozen=True, array_like=True, tag=7):
+    """Withdraw call ``seq`` of the entry's own session: take it out of its queue, or give its grant back."""
+
+    seq: int
+    #: The caller's own ``timeout`` expired: the call ends with CallTimeout, not CallCancelled. The caller still waits
+    #: for either outcome, so an earlier grant stands: its reply may have arrived already.
+    timed_out: bool = False
+
+
+class Acknowledge(_Command, frozen=True, array_like=True, tag=8):
+    """Carry the entry's acks and nothing else. Its own reply needs no acknowledgement."""
+
+
+class Lookup(_Command, frozen=True, array_like=True, tag=9):
+    """Read: return the object called ``name``, or the one with ``object_id`` if that is given."""
+
+    name: str
+    object_id: int = 0
+    #: Return instead "module:Class" of the classes that its group was given in arguments.
+    stored_classes: bool = False
+
+
+class ListObjects(_Command, frozen=True, array_like=True, tag=10):
+    """Read: return every named object."""
+
+    #: Return the others too.
+    unnamed: bool = False
+
+
+class EndTask(_Command, frozen=True, array_like=True, tag=11):
+    """End a Ray task of the entry's own session: release what it held, and withdraw its waiting calls."""
+
+    task: str
+
+
+class Resize(_Command, frozen=True, array_like=True, tag=12):
+    """Set how many acceptors and replicas the ensemble is to have; the leader then proposes a view of that size.
+
+    None leaves a number unchanged. The result is (this command's slot, acceptors, replicas): views that begin above
+    that slot have this size, or a later one.
+    """
+
+    acceptors: int | None
+    replicas: int | None
+
+
+class Construct(_Command, frozen=True, array_like=True, tag=13):
+    """Run an object's constructor again. The object keeps its id and its name, and nothing else.
+
+    Calls parked in it fail with ``NoSuchObject``. If the constructor raises, the object stays as it is.
+    """
+
+    object_id: int
+    owner: str
+    #: The same as in ``Create``.
+    args: bytes
+
+
+class ListUses(_Command, frozen=True, array_like=True, tag=14):
+    """Read: return who holds and who waits for what, as encoded ``inspection.Uses``.
+
+    With ``session`` it is ``SessionUses``, of that one. ``limit`` bounds the objects, and the holders and waiters of
+    each.
+    """
+
+    limit: int
+    session: int = 0
+
+
+class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
+    """Read: return an encoded ``inspection.ObjectReport`` with ``limit`` holders and waiters at most."""
+
+    name: str
+    limit: int
+
+
+class EndSession(_Command, frozen=True, array_like=True, tag=16):
+    """End another session as if its process had died. The result, ``SessionUses``, says what it held and waited for."""
+
+    session: int
+    limit: int
+
+
+class HandleRef(NamedTuple):
+    """One process's hold on a nameless object, numbered: each handle that reaches the process has its own."""
+
+    object_id: int
+    #: 0 for the process that created the object.
+    number: int = 0
+
+
+class Keeping(IntEnum):
+    """Changes of a process's holds on nameless objects."""
+
+    #: Hold them: the process has handles.
+    KEEPS = 0
+    #: Hold them, while handles are on their way to other processes.
+    GIVES = 1
+    #: Release them: the process has no handles any more.
+    LETS_GO = 2
+    #: Keep the objects until they are deleted explicitly.
+    FOR_GOOD = 3
+    #: Take over the holds of the process's last session.
+    GOES_ON = 4
+
+
+#: Placeholder for the sender's own session, filled in when the command is sent.
+OWN = 0
+
+
+class Keep(_Command, frozen=True, array_like=True, tag=17):
+    """Change the holds of ``session``'s process: those in ``holds``, or all if it is empty. A retry is harmless.
+
+    See ``sessions.Keepers``.
+    """
+
+    session: int
+    what: Keeping
+    holds: tuple[HandleRef, ...] = ()
+    last_session: int = 0
+
+
+class SetLease(_Command, frozen=True, array_like=True, tag=30):
+    """Change the lease of the entry's own session, and renew it."""
+
+    ttl_ns: int
+
+
+class Resume(_Command, frozen=True, array_like=True, tag=19):
+    """End the quarantine of an object and its group. No effect on an object that is not quarantined."""
+
+    object_id: int
+
+
+class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
+    """Drop the calls that are kept for a quarantined object and its group. The result is their number."""
+
+    object_id: int
+
+
+Command = Union[
+    OpenSession,
+    CloseSession,
+    SetLease,
+    ExpireSession,
+    Create,
+    Upgrade,
+    Delete,
+    Call,
+    Cancel,
+    Acknowledge,
+    Lookup,
+    ListObjects,
+    EndTask,
+    Resize,
+    Construct,
+    ListUses,
+    DescribeObject,
+    EndSession,
+    Keep,
+    Resume,
+    DiscardCalls,
+]
+
+
+class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
+    """An object's description for its handles."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    methods: dict[str, int]
+    #: Constructor arguments as text, of those that can be compared as text.
+    given: dict[str, str] = {}
+    about: About = About()
+    #: 1 at first, and one more with each upgrade.
+    version: int = 1
+
+
+class Outcome(IntEnum):
+    """The kind of a command's result."""
+
+    #: ``payload`` is the pickled result.
+    VALUE = 0
+    #: ``payload`` is MessagePack: a number, str, bytes, bool or None. Needs no classes.
+    PLAIN = 3
+    #: The method raised; ``payload`` is the encoded exception.
+    RAISED = 1
+    #: The ensemble refused the command; ``payload`` is an encoded ``Refusal``.
+    REFUSED = 2
+
+
+#: For the path of every call: up to Python 3.11, looking up a member of an enum takes as long as three calls.
+PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
+
+
+class Refusal(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """A ``ConcoordError``, by the name of its class."""
+
+    error: str
+    message: str
+    #: With ``SessionExpired``: the session held nothing and waited for nothing, so the call may move to a new one.
+    was_idle: bool = False
+
+
+class CancelResult(IntEnum):
+    """The effect of a ``Cancel``."""
+
+    #: The call had not run and never will, or it was taken out of its queue.
+    WITHDRAWN = 0
+    #: The call had run, and what it granted was given back.
+    GIVEN_BACK = 1
+    #: The call had run, and its effects stay.
+    APPLIED = 2
+
+
+# Encoding: MessagePack by msgspec, with one decoder per family, made once.
+
+
+#: Types whose values survive MessagePack unchanged, but for a few extreme values.
+PLAIN_TYPES = frozenset({int, float, bool, str, bytes, type(None)})
+
+encode_message = msgspec.msgpack.Encoder().encode
+encode_plain = encode_message
+decode_plain = msgspec.msgpack.Decoder().decode
+_decode_batch = msgspec.msgpack.Decoder(Batch).decode
+_decode_outline = msgspec.msgpack.Decoder(_Outline).decode
+decode_command = msgspec.msgpack.Decoder(Command).decode
+decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
+
+
+def decode_batch(value: bytes) -> Batch:
+    """Decode a slot's value. A stop-sign becomes a batch without entries that carries it."""
+    return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_batch(value)
+
+
+def decode_outline(value: bytes) -> Batch:
+    """Decode a slot's value but for its entries."""
+    return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)
+
+
+def has_raised(fault: Verdict, later: Iterable[Batch]) -> bool | None:
+    """Return whether a call of the fault's object and slot raised on the leader; None if later batches do not say."""
+    batch = next((each for each in later if each.applied_below > fault.slot), None)
+    if batch is None or fault.slot < batch.applied_below - batch.checked_slots:
+        return None
+    return (fault.slot, fault.objects[0]) in batch.raised
+
+
+#: The value that fills a gap in the log.
+NOOP = encode_message(Batch(0, 0, ()))

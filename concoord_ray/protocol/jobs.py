@@ -1,0 +1,89 @@
+"""The messages between a replica and its executor processes."""
+
+from __future__ import annotations
+
+import struct
+from typing import Union
+
+import msgspec
+
+from concoord_ray.protocol.commands import Reading, Verdict
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.results import Applied
+
+#: The length of a message, which precedes it.
+LENGTH = struct.Struct("=Q")
+#: Size of one read from the socket; larger ones make malloc map memory each time.
+READ_BYTES = 64 << 10
+#: Size of the part of a snapshot in one message.
+PIECE_BYTES = 1 << 20
+
+
+class _JobMessage(msgspec.Struct, array_like=True, gc=False):
+    """Base of the messages between a replica and its executor processes."""
+
+
+class Execute(_JobMessage, tag=1):
+    """Execute the next slots, with the verdicts on them, and then reads. The response is ``Executed``."""
+
+    values: list[bytes]
+    verdicts: list[Verdict]
+    reads: list[Reading]
+    #: Never collect the cycles that exist after this job, because a finalizer among them has crashed or hung.
+    keeps_garbage: bool = False
+
+
+class Executed(_JobMessage, tag=2):
+    """The results of a job. It may have ended before its last slot or read."""
+
+    applied: Applied | None
+    #: One for each read that ran; None if it has to run again later.
+    replies: list[Reply | None]
+
+
+class Fork(_JobMessage, tag=3):
+    """Start a copy of this process, on the socket and marker file that come with the message."""
+
+
+class Forked(_JobMessage, tag=4):
+    """The response to ``Fork``; ``pid`` is 0 if the system refused."""
+
+    pid: int
+    #: Whether a library has started threads, which the copy lacks.
+    has_threads: bool = False
+
+
+class Piece(_JobMessage, tag=5):
+    """The next part of a snapshot, before ``Restore`` or ``Saved``."""
+
+    data: bytes
+
+
+class Restore(_JobMessage, tag=6):
+    """Restore the pieces sent so far, but for the objects in ``skip``. The response is ``Executed``."""
+
+    skip: list[int]
+
+
+class Save(_JobMessage, tag=7):
+    """Take a snapshot, without the data of those ``unsavable`` objects that are quarantined."""
+
+    unsavable: list[int]
+
+
+class Saved(_JobMessage, tag=8):
+    """The response to ``Save``, after its pieces."""
+
+    slot: int
+    omitted: list[int]
+
+
+class RequestFailed(_JobMessage, tag=9):
+    """The response to a request that raised. The process's state is undefined from now on."""
+
+    #: Without ``objects`` if no user code is to blame.
+    fault: Verdict
+
+
+ExecutorRequest = Union[Execute, Fork, Piece, Restore, Save]
+ExecutorResponse = Union[Executed, Forked, Piece, Saved, RequestFailed]

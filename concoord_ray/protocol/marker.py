@@ -1,0 +1,80 @@
+"""The marker: which user code an executor runs, in memory that its replica can read after a crash or in a hang."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict
+
+_LAYOUT = struct.Struct("=4q127s?")
+SIZE_BYTES = _LAYOUT.size
+_CAUSE_CHARACTERS = 1000
+
+
+class Position(NamedTuple):
+    """One run of user code."""
+
+    #: Grows with each run, so that a hang can be told from many short runs.
+    step: int
+    slot: int
+    #: The index of the entry in its slot, or of the read in its job.
+    entry: int
+    #: 0 if no user code runs.
+    object_id: int
+    method: str
+    #: Whether the garbage collector has interrupted it.
+    is_collecting: bool
+
+    def fault(self, cause: str, *, is_missing_code: bool = False) -> Verdict:
+        """Return a verdict that blames this run."""
+        cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
+        return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, is_missing_code)
+
+
+class Marker:
+    """Writes positions to ``memory``. The executor keeps ``slot`` and ``entry`` up to date."""
+
+    __slots__ = ("_blamed", "_step", "entry", "memory", "slot")
+
+    def __init__(self) -> None:
+        self.memory: Any = bytearray(SIZE_BYTES)
+        self.slot, self.entry = OUTSIDE_LOG, BEFORE_ENTRIES
+        self._step = self._blamed = 0
+
+    def mark(self, object_id: int, method: str) -> None:
+        """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
+        self._step += 1
+        _LAYOUT.pack_into(
+            self.memory, 0, self._step, self.slot, self.entry, self._blamed or object_id, method.encode(), False
+        )
+
+    @contextmanager
+    def blaming(self, object_id: int) -> Iterator[None]:
+        """Blame one object for all user code that runs in a block."""
+        before, self._blamed = self._blamed, self._blamed or object_id
+        try:
+            yield
+        finally:
+            self._blamed = before
+
+    def collecting(self, *, is_running: bool) -> None:
+        """Record that the garbage collector starts or ends."""
+        self.memory[SIZE_BYTES - 1] = is_running
+
+    def position(self) -> Position:
+        """Return the last mark."""
+        return position_in(self.memory)
+
+
+def position_in(memory: Any) -> Position:
+    """Return the last position that a marker has written."""
+    step, slot, entry, object_id, method, is_collecting = _LAYOUT.unpack_from(memory)
+    return Position(step, slot, entry, object_id, method.rstrip(b"\0").decode(errors="ignore"), is_collecting)
+
+
+#: This process's marker.
+MARKER = Marker()
+mark = MARKER.mark

@@ -1,0 +1,81 @@
+"""The messages between clients (or gateways) and replicas. ``roles.wire`` lists them with all other messages."""
+
+from __future__ import annotations
+
+from typing import Union
+
+import msgspec
+
+from concoord_ray.protocol.commands import Entry, Outcome
+
+
+class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
+    """Base of the messages between a client and a replica."""
+
+
+class Request(_ServiceMessage, frozen=True, array_like=True, tag=20):
+    """Client to leader: put this entry into the log. May be sent again, to any leader, any number of times."""
+
+    entry: Entry
+
+
+class Read(_ServiceMessage, frozen=True, array_like=True, tag=21):
+    """Client to leader: answer from linearizable state, without the log. (session, seq) only names the answer."""
+
+    entry: Entry
+
+
+class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
+    """Client to leader: renew the lease of this session. ``sent_ns`` is on the client's own clock, and is echoed.
+
+    With session 0, which gateways use too, it only asks whether the leader is alive.
+    """
+
+    session: int
+    sent_ns: int
+
+
+class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
+    """Leader to client: the lease of this session was renewed, at some moment after the client sent ``sent_ns``."""
+
+    session: int
+    sent_ns: int
+
+
+class Reply(_ServiceMessage, frozen=True, array_like=True, tag=23):
+    """Replica to client: the outcome of (session, seq)."""
+
+    session: int
+    seq: int
+    outcome: Outcome
+    payload: bytes
+
+
+class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
+    """Replica to client: this replica does not lead; ``leader`` is the index of the one that may. Sent on changes too.
+
+    ``has_quorum`` is False when this replica reaches no majority of acceptors.
+    """
+
+    leader: int | None
+    has_quorum: bool
+
+
+class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
+    """Replica to client: this replica leads. Send it every unanswered call."""
+
+
+class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
+    """Leader to client: the queue is full and (session, seq) was not accepted. Send it again a little later."""
+
+    session: int
+    seq: int
+
+
+class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
+    """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
+
+    messages: list[Request | Read | Reply]
+
+
+ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst]

@@ -1,0 +1,47 @@
+"""The owner of a call, which is its thread or task, and the scope with which that owner ends (Rule R5)."""
+
+from __future__ import annotations
+
+import functools
+import zlib
+from typing import NamedTuple
+
+import msgspec
+
+#: Separates the thread's name from its Ray task in an owner's name.
+IN_TASK = "@"
+
+
+class Scope(NamedTuple):
+    """A part of a session whose holdings are released together: a Ray task, or (``task`` empty) the rest."""
+
+    session: int
+    task: str
+
+
+class Owner(msgspec.Struct, frozen=True, gc=False):
+    """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart."""
+
+    session: int
+    name: str
+    #: The caller's chosen name for ``inspect()``. It does not tell owners apart.
+    label: str | None = None
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is Owner and self.session == other.session and self.name == other.name
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return zlib.crc32(self.name.encode(), self.session)  # The same in every process.
+
+    @property
+    def scope(self) -> Scope:
+        """The scope that the owner belongs to."""
+        return _scope_of(self.session, self.name)
+
+
+@functools.lru_cache(maxsize=4096)
+def _scope_of(session: int, owner: str) -> Scope:
+    return Scope(session, owner.partition(IN_TASK)[2])

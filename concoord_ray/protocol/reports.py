@@ -1,0 +1,125 @@
+"""The reports of ``concoord.ps`` and ``inspect``: who holds what, who waits for what, and for how long."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import msgspec
+
+from concoord_ray.protocol.commands import ObjectInfo
+
+#: Limits of an object's measured snapshot size (bytes) and of its shown repr (characters).
+MOST_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """One holder: ``process`` is its program, pid and host, ``owner`` its thread or task there."""
+
+    process: str
+    session: int
+    owner: str
+    #: Seconds since it became the holder.
+    for_s: float
+    #: The fencing token of its grant, if there is one.
+    token: int | None = None
+    #: Levels of an RLock, or permits of a semaphore.
+    depth: int = 1
+    #: The name that it gave when it acquired, None if none.
+    name: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """One waiting call, and for how many seconds it has waited."""
+
+    process: str
+    session: int
+    owner: str
+    for_s: float
+    #: The name that it gave when it began to wait, None if none.
+    name: str | None = None
+    #: The method called.
+    method: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """One primitive at one moment. ``waiting`` is in the order in which calls will be served."""
+
+    #: The primitive's repr.
+    primitive: str
+    holders: tuple[Holder, ...] = ()
+    waiting: tuple[Waiting, ...] = ()
+    #: Calls that wait for the loss of the present grant.
+    awaiting_loss: tuple[Waiting, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectUse:
+    """Holders of one object and calls that wait in it: how many there are, and the first of them."""
+
+    object_id: int
+    #: None if the object is nameless.
+    name: str | None
+    #: Empty if the object is deleted, but what it contained is still held or used.
+    class_name: str
+    n_holders: int = 0
+    n_waiting: int = 0
+    #: The longest first.
+    holders: tuple[Holder, ...] = ()
+    #: In the order in which they will be served.
+    waiting: tuple[Waiting, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Uses:
+    """Holders and waiters in an ensemble at one moment."""
+
+    #: Counts of objects, sessions (client processes), and waiting calls.
+    n_objects: int
+    n_sessions: int
+    n_waiting: int
+    #: Number of objects held or waited for.
+    n_used: int
+    #: The first of those objects, most waiting calls first.
+    used: tuple[ObjectUse, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SessionUses:
+    """The objects that one session holds or waits for."""
+
+    session: int
+    #: The process's program, pid and host.
+    process: str
+    n_waiting: int
+    n_used: int
+    used: tuple[ObjectUse, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectReport:
+    """One object at one moment."""
+
+    info: ObjectInfo
+    #: "module.Class" of the object.
+    origin: str
+    #: The shortened ``repr``; its attributes if it has no repr of its own.
+    text: str
+    #: Size in a snapshot, None if that is more than ``MOST_BYTES``, or if there is a fault.
+    size_bytes: int | None
+    use: ObjectUse
+    #: Reason why it cannot be in a snapshot, as far as can be seen here; else empty.
+    fault: str = ""
+
+    @property
+    def version(self) -> int:
+        """1 at first, and one more with each upgrade."""
+        return self.info.version
+
+
+#: Reports are sent as MessagePack: pickling them takes ten times as long.
+decode_uses = msgspec.msgpack.Decoder(Uses).decode
+decode_session_uses = msgspec.msgpack.Decoder(SessionUses).decode
+decode_report = msgspec.msgpack.Decoder(ObjectReport).decode

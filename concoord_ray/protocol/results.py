@@ -1,0 +1,108 @@
+"""What an executor reports to its replica after it has executed slots: replies, deadlines, expiries and digests."""
+
+from __future__ import annotations
+
+import msgspec
+
+from concoord_ray.errors import (
+    FrameTooLarge,
+)
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.commands import Quarantine, Verdict
+from concoord_ray.protocol.messages import Reply
+
+
+class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
+    """A digest of all replies of one object's method, in order. The names are empty for those beyond the limit."""
+
+    class_name: str
+    method: str
+    digest: int
+    object_id: int = 0
+
+
+class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
+    """The digest of one object's state."""
+
+    object_id: int
+    class_name: str
+    digest: bytes
+
+
+class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
+    """One replica's digests at one slot, sent to the leader.
+
+    Every slot below ``slot`` is applied; ``since`` is the slot of the last report.
+    """
+
+    slot: int
+    since: int
+    objects: tuple[ObjectDigest, ...]
+    replies: tuple[ReplyDigest, ...]
+    #: Digest of everything else: sessions, fencing tokens, time.
+    rest: bytes
+
+
+class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field="type"):
+    """Leader to replica: your state at ``slot`` is not the majority's. Restore a snapshot of one of ``sources``."""
+
+    slot: int
+    sources: tuple[Member, ...]
+
+
+class Expiry(msgspec.Struct, frozen=True):
+    """A session that has ended because its process died or was silent, and how much it held and waited for."""
+
+    session: int
+    process: str
+    has_died: bool
+    holds: int
+    waiters: int
+
+
+class Applied(msgspec.Struct, array_like=True, gc=False):
+    """The results of applying slots."""
+
+    #: Every slot below this one is applied.
+    next_slot: int = 0
+    time_ns: int = 0
+    #: The ensemble time of the next deadline; None if there is none.
+    next_deadline_ns: int | None = None
+    replies: list[Reply] = []
+    #: The size that users asked for, None if they never did.
+    size: Size | None = None
+    #: The slot of their last ``Resize``, -1 if there was none.
+    resized_slot: int = -1
+    #: This replica's digests for the divergence checks among these slots.
+    digests: list[DigestReport] = []
+    #: Sessions opened or given a new lease, as (id, lease in ns), and sessions ended.
+    opened: list[tuple[int, int]] = []
+    ended: list[int] = []
+    #: For monitoring: the number of parked calls, how long each wait and hold took that has ended, and the expiries.
+    waiters: int = 0
+    waited_s: list[float] = []
+    held_s: list[float] = []
+    expired: list[Expiry] = []
+    #: Sessions with too many unacknowledged results.
+    crowded: tuple[int, ...] = ()
+    #: The verdicts that these slots carry, and whether one came after calls had run that it skips.
+    verdicts: tuple[Verdict, ...] = ()
+    is_late: bool = False
+    #: The commands that raised, each as the fault that it is if it did not raise on the leader (Rule R24).
+    raised: list[Verdict] = []
+    last_token: int = 0
+    #: Whether any object is of a user's class.
+    has_user_code: bool = False
+    #: All quarantined objects; None if they have not changed.
+    quarantined: tuple[Quarantine, ...] | None = None
+    #: Whether the next deadline is an alarm's, which should not wait for a tick as timeouts do.
+    is_alarm_next: bool = False
+
+
+def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
+    """Return the error for a call, or the result of a read, that is too large to be sent."""
+    return FrameTooLarge(
+        f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large data "
+        f"by reference, as a path or a key, or start the ensemble with a larger max_frame_bytes."
+    )

@@ -1,0 +1,80 @@
+"""The header of a snapshot, which every process can read without unpickling anything, and the errors of snapshots.
+
+``machine.snapshot`` writes and reads what follows the header.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+
+import msgspec
+
+from concoord_ray.errors import ConcoordError, StorageError
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import encode_message
+
+
+class SnapshotFailed(ConcoordError):
+    """The state holds something that cannot be in a snapshot. Nothing is lost, but the log must be kept.
+
+    ``object_id`` is None if the object that holds it was not found.
+    """
+
+    def __init__(self, text: str, object_id: int | None = None, class_name: str = "", path: str = "") -> None:
+        super().__init__(text)
+        self.object_id = object_id
+        self.class_name = class_name
+        #: Path from the object to what cannot be pickled, as in ``self.jobs[3].lock``.
+        self.path = path
+
+
+STATE_FORMAT = 7
+_MAGIC = b"CCRS"
+#: Magic, format, and length of the header in bytes.
+_PREFIX = struct.Struct(">4sHI")
+
+
+class SnapshotUnusable(StorageError):
+    """The bytes are no snapshot of this ensemble that this process can restore. Nothing was changed."""
+
+
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a snapshot that can be read without unpickling it."""
+
+    ensemble: str
+    #: The snapshot has the effects of every slot below this one.
+    next_slot: int
+    #: Data added by the replica, such as the next view.
+    extra: bytes = b""
+    #: The Python version that took it.
+    python: tuple[int, int] = sys.version_info[:2]
+
+
+_decode_header = msgspec.msgpack.Decoder(SnapshotHeader).decode
+
+
+def encode_header(head: SnapshotHeader) -> bytes:
+    """Return the first bytes of a snapshot: magic, format and header."""
+    encoded = encode_message(head)
+    return _PREFIX.pack(_MAGIC, STATE_FORMAT, len(encoded)) + encoded
+
+
+def header(data: bytes | ChunkedBytes) -> SnapshotHeader:
+    """Return the header of a snapshot. Raises SnapshotUnusable."""
+    return split_header(ChunkedBytes.of(data))[0]
+
+
+def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
+    """Return the header, and where the rest begins."""
+    prefix = chunks.cut(0, _PREFIX.size)
+    if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
+        raise SnapshotUnusable("These bytes are not a snapshot.")
+    _, version, size = _PREFIX.unpack(prefix)
+    if version != STATE_FORMAT:
+        raise SnapshotUnusable(f"The snapshot has format {version}, and this release reads format {STATE_FORMAT}.")
+    body = _PREFIX.size + size
+    try:
+        return _decode_header(chunks.cut(_PREFIX.size, size)), body
+    except msgspec.MsgspecError as error:
+        raise SnapshotUnusable(f"The header of the snapshot is damaged: {error}") from error

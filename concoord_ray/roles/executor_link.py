@@ -1,0 +1,171 @@
+"""Start, fork, watch and kill executor processes (``executor.process``), without blocking the replica's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import pickle
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.jobs import LENGTH, READ_BYTES, ExecutorRequest, ExecutorResponse, Fork
+from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
+from concoord_ray.roles.directory import Boot
+
+#: The process finds this package, and the libraries of user code, where the replica finds them.
+_PROGRAM = (
+    "import os, sys; os.setpgid(0, 0); sys.path[:] = sys.argv[3:]; "
+    "from concoord_ray.executor.process import main; main(int(sys.argv[1]), int(sys.argv[2]))"
+)
+#: The thread pools of numerical libraries do not survive a fork.
+_ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+#: The signal's name and the innermost frame in a report of ``faulthandler``.
+_CRASH = re.compile(r'Fatal Python error: (.*)\n(?s:.*?)File "(.*)", line (\d+)')
+_decode = msgspec.msgpack.Decoder(ExecutorResponse).decode
+
+#: Gets each response of a process, and None when it has died.
+Receiver = Callable[["ExecutorLink", "ExecutorResponse | None"], None]
+
+
+class ExecutorLink:
+    """The replica's end of one executor process, which begins by ``spawn`` or as the result of another's ``fork``."""
+
+    def __init__(self, receiver: Receiver) -> None:
+        #: 0 until ``Forked`` has told it.
+        self.pid = 0
+        self._receiver = receiver
+        self._loop = asyncio.get_running_loop()
+        self._socket, self._other_end = socket.socketpair()
+        self._socket.setblocking(False)
+        self._file = _marker_file()
+        self._spawned: subprocess.Popen[bytes] | None = None
+        self._received = bytearray()
+        self._unsent = memoryview(b"")
+        self._stream: Iterator[ExecutorRequest] = iter(())
+        self.is_open = True
+        self._loop.add_reader(self._socket.fileno(), self._read)
+
+    def spawn(self, boot: Boot) -> None:
+        """Start a new interpreter with an empty state. ``kill_all`` ends it and all its forks."""
+        descriptors = self._other_end.fileno(), self._file
+        self._spawned = subprocess.Popen(
+            [sys.executable, "-u", "-c", _PROGRAM, *map(str, (*descriptors, *sys.path))],
+            stdin=subprocess.PIPE,
+            bufsize=0,
+            pass_fds=descriptors,
+            env={**os.environ, **_ONE_THREAD},
+        )
+        self._other_end.close()
+        self.pid = self._spawned.pid
+        assert self._spawned.stdin is not None
+        self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config, boot.generation)))
+
+    def fork(self) -> ExecutorLink:
+        """Ask this process, which must be idle, for a copy of itself. It responds with ``Forked``."""
+        copy = ExecutorLink(self._receiver)
+        with copy._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
+            socket.send_fds(self._socket, [_frame(Fork())], [copy._other_end.fileno(), copy._file])
+        return copy
+
+    def send(self, request: ExecutorRequest) -> None:
+        """Send a request to this process, which must be idle."""
+        frame = _frame(request)
+        try:
+            sent = self._socket.send(frame)
+        except ConnectionError:  # ``_read`` reports the death.
+            return
+        if sent < len(frame):
+            self._unsent = memoryview(frame)[sent:]
+            self._loop.add_writer(self._socket.fileno(), self._write)
+
+    def stream(self, requests: Iterator[ExecutorRequest]) -> None:
+        """Send requests to this process, which must be idle, as fast as it reads them."""
+        self._stream = requests
+        self._loop.add_writer(self._socket.fileno(), self._write)
+
+    def position(self) -> Position:
+        """Return the user code that the process runs, or died in."""
+        return position_in(os.pread(self._file, SIZE_BYTES, 0))
+
+    def cause_of_death(self) -> str:
+        """Say how user code has ended the process."""
+        found = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
+        if found is None:
+            return "ended its process (it exited, was killed, or ran out of memory)"
+        return f"crashed its process ({found[1]} at {found[2]}:{found[3]})"
+
+    def kill(self) -> None:
+        """End the process; the receiver hears no more of it. Safe to repeat."""
+        if self.is_open:
+            self.is_open = False
+            if self.pid:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self.pid, signal.SIGKILL)
+            self._loop.remove_reader(self._socket.fileno())
+            self._loop.remove_writer(self._socket.fileno())
+            self._socket.close()
+            os.close(self._file)
+
+    def kill_all(self) -> None:
+        """End a spawned process, and whatever it has started."""
+        self.kill()
+        if self._spawned is not None:
+            with self._spawned, contextlib.suppress(ProcessLookupError, PermissionError):  # All have ended.
+                os.killpg(self._spawned.pid, signal.SIGKILL)
+            self._spawned = None
+
+    def _write(self) -> None:
+        if not self._unsent:
+            request = next(self._stream, None)
+            if request is None:
+                self._loop.remove_writer(self._socket.fileno())
+                return
+            self._unsent = memoryview(_frame(request))
+        with contextlib.suppress(BlockingIOError, ConnectionError):  # ``_read`` reports a death.
+            self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
+
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except ConnectionError:
+            data = b""
+        if not data:
+            self._receiver(self, None)
+            self.kill()
+            return
+        buffer = self._received
+        buffer += data
+        while self.is_open and len(buffer) >= LENGTH.size:
+            end = LENGTH.size + LENGTH.unpack_from(buffer)[0]
+            if len(buffer) < end:
+                return
+            response = _decode(memoryview(buffer)[LENGTH.size : end])
+            del buffer[:end]
+            self._receiver(self, response)
+
+
+def _frame(request: ExecutorRequest) -> bytes:
+    payload = encode_message(request)
+    return LENGTH.pack(len(payload)) + payload
+
+
+def _marker_file() -> int:
+    """Return a nameless file with room for a marker, positioned after it."""
+    if hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create("concoord-marker")
+    else:
+        descriptor, path = tempfile.mkstemp()
+        os.unlink(path)
+    os.write(descriptor, bytes(SIZE_BYTES))
+    return descriptor

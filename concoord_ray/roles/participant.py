@@ -1,0 +1,541 @@
+"""Provide what every role needs: connections, the directory, reports to the registries, and ticks.
+
+A role consists of a pure core and a ``Participant``: the node receives frames and calls the role; the role steps its
+core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its sends.
+An error in a step ends the role, see ``FailStop``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from concoord_ray.disk.files import is_locked, taken
+from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.net.handshake import Address, PeerIdentity
+from concoord_ray.net.links import Links, Target
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, position_of
+from concoord_ray.protocol.messages import Burst
+from concoord_ray.roles.directory import (
+    AskDirectory,
+    Boot,
+    Directory,
+    DirectoryCache,
+    Discovery,
+    HostInfo,
+    MemberReport,
+    Report,
+)
+from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode
+
+logger = logging.getLogger(__name__)
+
+#: The exit status of a role that stopped itself.
+EXIT_BROKEN = 70
+#: After a pause of this many ticks, a process first receives what was sent meanwhile.
+AWAY_TICKS = 5
+#: Interval of a member's reports to the registries, and of its search for registries that are not connected.
+_REPORT_INTERVAL_S = 0.5
+#: Silence of a registry, or of a member as seen by a registry, before another process at its index replaces it
+#: although its connection is open: its process or machine may be paused.
+SILENT_AFTER_S = 2.5
+#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
+#: registry.
+_FORGET_AFTER_S = 60.0
+_REGISTRY = Role.REGISTRY
+#: Interval of checks whether a data directory was released.
+_LOOK_EVERY_S = 1.0
+
+
+class FailStop:
+    """Ends a role when a step or task of it fails. Not thread-safe.
+
+    A role fails as a whole: an exception in any of its steps or tasks ends it (Schlichting and Schneider, *Fail-Stop
+    Processors*, 1983). A core whose step failed half-way is in an undefined state, and must not be stepped again; a
+    task that failed unnoticed would be awaited forever. An event loop would only log such exceptions. So whatever a
+    loop calls (for a connection, a timer, a finished thread) runs through ``step``, and every task is given to
+    ``watch``.
+    """
+
+    def __init__(self, failed: Callable[[BaseException], None]) -> None:
+        """``failed`` ends the role. It may be called more than once, until the role has ended."""
+        self.fail = failed
+        #: Whether a step has failed, so that no other may run.
+        self.is_half_way = False
+
+    def step(self, step: Callable[..., object], *arguments: Any) -> None:
+        """Run a step of the role, unless an earlier one has failed."""
+        if self.is_half_way:
+            return
+        try:
+            step(*arguments)
+        except Exception as error:
+            self.step_failed(error)
+
+    def step_failed(self, error: Exception) -> None:
+        """End the role because a step has raised."""
+        self.is_half_way = True
+        self.fail(error)
+
+    def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        """End the role if this task fails. Return the task."""
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self.fail(error)
+
+
+async def begin_again_if_free(node: Participant, mine: Path, has_begun: Callable[[], bool]) -> None:
+    """Restart this member when a directory that was in use is released, unless it ``has_begun`` with ``mine``.
+
+    Another process may still have used the data directory when this member started (``disk.files``).
+
+    A member without data is added by a majority of the others. If all began without data, there is no such majority,
+    and the data that they need are in the directories that were in use.
+    """
+    busy = await asyncio.to_thread(taken, node.boot.data_directory(), mine)
+    while busy and not has_begun():
+        await asyncio.sleep(_LOOK_EVERY_S)
+        free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
+        if free and not has_begun():
+            exit_broken(
+                node.me, StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it.")
+            )
+
+
+class NodeOwner(Protocol):
+    """The role, as its node calls it."""
+
+    def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Handle the messages of one read from a connection."""
+
+    def connected(self, member: Member) -> None:
+        """Handle an opened connection."""
+
+    def disconnected(self, member: Member) -> None:
+        """Handle a closed connection."""
+
+    def directory_changed(self, directory: Directory) -> None:
+        """Handle a directory that a registry has pushed."""
+
+    def tick(self, now_s: float) -> None:
+        """Act on time alone. Called at the node's ``tick_interval_s``, if set, after arrived messages were received."""
+
+    def report(self, report: MemberReport) -> MemberReport:
+        """Return the report for the registries, completed by the role."""
+
+    def broken(self, error: BaseException) -> None:
+        """Stop the role: its own code, its disk, or one of its tasks has failed."""
+
+
+class Participant:
+    """The connections, directory and timers of a role."""
+
+    def __init__(
+        self,
+        boot: Boot,
+        place: HostInfo | None,
+        discovery: Discovery,
+        owner: NodeOwner,
+        *,
+        tick_interval_s: float | None = None,
+        incarnation: int | None = None,
+    ) -> None:
+        """Without a ``place``, as in a client, it neither listens nor reports; without an interval it does not tick.
+
+        A member that has kept its data passes the ``incarnation`` that is in them.
+        """
+        self.boot = boot
+        self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self._place = place
+        self._discovery = discovery
+        self._owner = owner
+        #: Runs everything that the loop calls.
+        self.fail_stop = FailStop(owner.broken)
+        self.links = Links(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
+        self._address: Address | None = None
+        self._registries: dict[int, Member] = {}
+        #: Time of each connected registry's last message.
+        self._heard_at_s: dict[Member, float] = {}
+        self._tick_interval_s = tick_interval_s
+        self._tasks: list[asyncio.Task[None]] = []
+        #: The fault for which the role has left the ensemble, if any.
+        self.fault: StorageError | None = None
+        self._leaving: asyncio.Task[None] | None = None
+
+    @property
+    def directory(self) -> Directory:
+        """The directory, as far as this process has heard."""
+        return self._directory_cache.directory
+
+    async def start(self) -> None:
+        """Start to listen, to find the registries, and to tick."""
+        if self._place is not None:
+            self._address = await self.links.listen(self._place.host)
+        loop = asyncio.get_running_loop()
+        self._tasks = [loop.create_task(self._keep_registries())]
+        if self._tick_interval_s is not None:
+            self._tasks.append(loop.create_task(self._keep_ticking(self._tick_interval_s)))
+        for task in self._tasks:
+            self.fail_stop.watch(task)
+
+    async def stop(self) -> None:
+        """Stop ticking and close every connection."""
+        for task in self._tasks:
+            task.cancel()
+        ending = [task for task in self._tasks if task is not asyncio.current_task()]
+        if ending:  # Cancelled tasks need further turns of the loop, which may be closed next.
+            await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
+        await self.links.close()
+
+    def end(self, error: BaseException) -> None:
+        """End the process after an error that the role must not survive; Ray restarts it.
+
+        A disk fault will persist for a while. Then the role leaves the ensemble at once, which others see, but the
+        process ends only after ``disk_retry_s``, to limit the rate of restarts.
+        """
+        if not isinstance(error, StorageError):
+            exit_broken(self.me, error)
+        if self.fault is None:
+            self.fault = error
+            logger.critical("%s leaves: %s", self.me, error)
+            self._leaving = asyncio.get_running_loop().create_task(self._leave(error))
+
+    async def _leave(self, error: StorageError) -> None:
+        try:
+            await self.stop()
+        except Exception:  # The process ends in any case, and that closes its connections.
+            logger.exception("%s did not shut down cleanly", self.me)
+        await asyncio.sleep(self.boot.config.disk_retry_s)
+        exit_broken(self.me, error)
+
+    def own_report(self) -> MemberReport:
+        """Return this member's current report."""
+        if self._address is None or self._place is None:
+            raise RuntimeError(f"{self.me} does not listen yet")
+        return self._owner.report(MemberReport(self.me, self._address, self._place.node_id, self._place.pid))
+
+    def registries_sought(self) -> str:
+        """Return a text for errors: where each registry is, as far as known, and whether it answers."""
+        known = {position_of(member.index): address for member, address in self.links.targets(Role.REGISTRY).items()}
+        connected = set(map(position_of, self._registries))
+        texts = []
+        for index in range(self.boot.config.registries):
+            place = f"at {known[index]}" if index in known else "whose address Ray does not know"
+            answers = "answers, but lists no replica" if index in connected else "does not answer"
+            texts.append(f"registry {index}, {place}, {answers}")
+        return "; ".join(texts)
+
+    def learn(self, source: Member, directory: Directory) -> None:
+        """Merge a directory from a registry or another member."""
+        self._directory_cache.told(source, directory, time.monotonic(), self.links.is_linked)
+        self._owner.directory_changed(directory)
+
+    def send(self, to: Member, message: WireMessage) -> None:
+        """Send a message; it is lost if the member is not connected."""
+        self.links.send(to, encode(message), urgent=type(message) in URGENT)
+
+    def tell_registries(self) -> None:
+        """Report to all registries now."""
+        if self._place is None:
+            return
+        report = encode(Report(replace(self.own_report(), quarantined=())))
+        for registry in self._registries.values():
+            self.links.send(registry, report)
+
+    def aim(self, role: Role, members: Iterable[Member]) -> None:
+        """Keep connections to these members of a role, and to no others, at their last known addresses."""
+        known = self.links.targets(role)
+        targets = []
+        for member in members:
+            found = self.directory.find(role, member.index)
+            if found is not None and found.member == member:
+                targets.append(Target(member, found.address))
+            elif member in known:
+                targets.append(Target(member, known[member]))
+        self.links.aim(role, targets)
+
+    # links.LinksOwner
+
+    def link_opened(self, member: Member) -> None:
+        """See ``LinksOwner``."""
+        self.fail_stop.step(self._opened, member)
+
+    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+        """See ``LinksOwner``. A payload that cannot be decoded is dropped."""
+        if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
+            return
+        if member.role is _REGISTRY:
+            self._heard_at_s[member] = time.monotonic()
+        messages: list[WireMessage] = []
+        try:
+            for payload in payloads:
+                try:
+                    message = decode(payload)
+                except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
+                    logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
+                    continue
+                if type(message) is Directory:
+                    self.learn(member, message)
+                elif type(message) is Burst:
+                    messages += message.messages
+                elif type(message) is AskDirectory:
+                    self.send(member, self.directory)
+                else:
+                    messages.append(message)
+            if messages:
+                self._owner.receive(member, messages)
+        except Exception as error:
+            self.fail_stop.step_failed(error)
+
+    def link_has_room(self, then: Callable[[], None]) -> None:
+        """See ``LinksOwner``."""
+        self.fail_stop.step(then)
+
+    def link_closed(self, member: Member) -> None:
+        """See ``LinksOwner``."""
+        self.fail_stop.step(self._closed, member)
+
+    def _opened(self, member: Member) -> None:
+        if member.role is Role.REGISTRY:
+            self._registries[member.index] = member
+            self._heard_at_s[member] = time.monotonic()
+            self.tell_registries()
+        self._owner.connected(member)
+
+    def _closed(self, member: Member) -> None:
+        if member.role is Role.REGISTRY and not self.links.is_linked(member):
+            self._heard_at_s.pop(member, None)
+            if self._registries.get(member.index) == member:
+                del self._registries[member.index]
+        self._owner.disconnected(member)
+
+    async def _keep_registries(self) -> None:
+        """Stay connected to every registry, and report to each regularly.
+
+        A silent registry is looked for again though its connection is open: it may have been restarted elsewhere.
+        """
+        while True:
+            self.tell_registries()
+            began_s = time.monotonic()
+            silent_since_s = began_s - SILENT_AFTER_S
+            heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
+            own = {self.me.index} if self.me.role is Role.REGISTRY else set()
+            if set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
+                await self._look_for_registries(own)
+                if self._place is None:
+                    self._ask_replicas()
+            await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
+
+    def _ask_replicas(self) -> None:
+        """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""
+        for member in self.links.members():
+            if member.role is Role.REPLICA:
+                self.send(member, AskDirectory())
+
+    async def _look_for_registries(self, own: set[int]) -> None:
+        """Ask Ray where the registries are now. For those that do not answer Ray, keep the known addresses."""
+        try:
+            found = await self._discovery.registries()
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
+            return
+        known = self.links.targets(Role.REGISTRY).items()
+        newest = {position_of(index): index for index in sorted(found)}
+        targets = [
+            Target(each, address) for each, address in known if each.index > newest.get(position_of(each.index), -1)
+        ]
+        for index, (address, incarnation) in found.items():
+            if index not in own:
+                targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
+        self.links.aim(Role.REGISTRY, targets)
+
+    async def _keep_ticking(self, interval_s: float) -> None:
+        ticked_at_s = time.monotonic()
+        while True:
+            await asyncio.sleep(interval_s)
+            if time.monotonic() - ticked_at_s > AWAY_TICKS * interval_s:
+                # The process was paused, or the machine is busy. Receive what is in the sockets before anyone is
+                # suspected of silence.
+                await asyncio.sleep(interval_s / 4)
+            ticked_at_s = time.monotonic()
+            self.fail_stop.step(self._owner.tick, ticked_at_s)
+
+
+def exit_broken(member: Member, error: BaseException) -> NoReturn:
+    """End the process of a role that must not go on. Ray restarts it."""
+    logger.critical("%s stops: %s", member, error, exc_info=error)
+    logging.shutdown()
+    os._exit(EXIT_BROKEN)
+
+
+#: A value above this size is large.
+_LARGE_BYTES = 64 << 10
+_WITH_VALUES = frozenset((P1b, P2a, Decisions))
+#: A large value is sent again this many retransmission intervals after the last copy has left.
+_PATIENCE = 8
+
+
+class SendProgress(Protocol):
+    """A position in the bytes sent to a peer."""
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether everything before this position has left the process, or never will."""
+
+
+class PeerLinks(Protocol):
+    """The connections to peers; implemented by ``net.links.Links``."""
+
+    def has_room(self, to: Member, /) -> bool:
+        """Return whether little waits to be sent to a member."""
+
+    def send_position(self, to: Member, /) -> SendProgress | None:
+        """Return the current end of what was sent to a member; None if it is not connected."""
+
+    def send(self, to: Member, payload: bytes, /, *, urgent: bool = False) -> bool:
+        """Send a payload; return False if the member is not connected."""
+
+    def send_now(self, to: Member, payload: bytes, /) -> bool:
+        """Send a payload without waiting for others to go with it; return False if that takes ``send``."""
+
+
+#: A slot in a message: the kind of message, its ballot, and the slot.
+_SlotKey = tuple[type[P1b | P2a | Decisions], Ballot | None, int]
+
+
+class _LargeMessage(NamedTuple):
+    """The kind, ballot and slots of a large message."""
+
+    kind: type[P1b | P2a | Decisions]
+    ballot: Ballot | None
+    first: int
+    last: int
+
+    @property
+    def wanted(self) -> _SlotKey:
+        """The first slot. Any message in flight that has it makes this one unnecessary."""
+        return self.kind, self.ballot, self.first
+
+    def slots(self) -> Iterator[_SlotKey]:
+        """Return all slots of the message."""
+        return ((self.kind, self.ballot, slot) for slot in range(self.first, self.last + 1))
+
+
+@dataclass(slots=True, eq=False)
+class _InFlight:
+    """A large message that was sent, and probably has not arrived yet."""
+
+    large: _LargeMessage
+    end: SendProgress | None
+    left_at_s: float = 0.0
+
+
+class _PeerQueue:
+    """The large messages in flight to one member. The cost per message does not depend on their number."""
+
+    __slots__ = ("_in_flight", "_left", "_waiting")
+
+    def __init__(self) -> None:
+        #: Messages that wait in this process, then messages that have left it, both in the order of sending.
+        self._waiting: deque[_InFlight] = deque()
+        self._left: deque[_InFlight] = deque()
+        #: The last message that has each slot.
+        self._in_flight: dict[_SlotKey, _InFlight] = {}
+
+    def add(self, sent: _InFlight) -> None:
+        """Add a message that was sent."""
+        self._waiting.append(sent)
+        for each in sent.large.slots():
+            self._in_flight[each] = sent
+
+    def update(self, now_s: float, patience_s: float) -> None:
+        """Note which messages have left; forget those that left ``patience_s`` ago."""
+        waiting, left = self._waiting, self._left
+        while waiting and ((end := waiting[0].end) is None or end.has_passed):
+            waiting[0].left_at_s = now_s
+            left.append(waiting.popleft())
+        while left and now_s - left[0].left_at_s >= patience_s:
+            arrived = left.popleft()
+            for each in arrived.large.slots():
+                if self._in_flight.get(each) is arrived:
+                    del self._in_flight[each]
+
+    def has(self, wanted: _SlotKey) -> bool:
+        """Return whether a message in flight has this slot."""
+        return wanted in self._in_flight
+
+
+class PeerSender:
+    """Sends a core's messages to peers, but no large value again while a copy is on its way.
+
+    The core repeats what is not answered within ``retransmit_interval_s``, but 50 MB take longer, and the copies would
+    fill the network. So a large value is not sent to a peer whose connection has no room, nor while a copy waits here
+    or has just left: TCP loses nothing while the connection lasts. A later repetition brings what was left out, or the
+    peer catches up.
+    """
+
+    def __init__(self, links: PeerLinks, retransmit_interval_s: float) -> None:
+        self._links = links
+        self._patience_s = _PATIENCE * retransmit_interval_s
+        self._queues: dict[Member, _PeerQueue] = {}
+
+    def send(self, sends: Sequence[Send], now_s: float) -> None:
+        """Send messages, except large ones to members without room, or with a copy in flight."""
+        links, is_alone = self._links, len(sends) == 1
+        for send in sends:
+            message = send.message
+            if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
+                self._send_large(send, large, now_s)
+                continue
+            payload = encode(message)
+            for member in send.to:
+                if not (is_alone and links.send_now(member, payload)):
+                    links.send(member, payload, urgent=type(message) in URGENT)
+
+    def disconnected(self, member: Member) -> None:
+        """Forget what was in flight to a member: it may be lost."""
+        self._queues.pop(member, None)
+
+    def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
+        to = [member for member in send.to if self._may_send(member, large, now_s)]
+        payload = encode(send.message) if to else b""
+        for member in to:
+            if self._links.send(member, payload):
+                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._links.send_position(member)))
+
+    def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
+        queue = self._queues.get(to)
+        if queue is not None:
+            queue.update(now_s, self._patience_s)
+            if queue.has(large.wanted):
+                return False
+        return self._links.has_room(to)
+
+
+def _large_message(message: Message) -> _LargeMessage | None:
+    """Return the slots of a message if it is large, else None."""
+    if type(message) is P2a:
+        if len(message.value) > _LARGE_BYTES:
+            return _LargeMessage(P2a, message.ballot, message.slot, message.slot)
+    elif type(message) is P1b:
+        if sum(len(pvalue.value) for pvalue in message.accepted) > _LARGE_BYTES:
+            return _LargeMessage(P1b, message.ballot, message.from_slot, message.from_slot)
+    elif type(message) is Decisions and sum(map(len, message.values)) > _LARGE_BYTES:
+        return _LargeMessage(Decisions, None, message.first_slot, message.first_slot + len(message.values) - 1)
+    return None

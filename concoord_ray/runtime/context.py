@@ -1,0 +1,401 @@
+"""The context of user code: the executing call, with its caller, time and random numbers; and the stack and memory.
+
+The executor enters a ``CallContext`` around all user code. Blocking objects also receive it, as ``_concoord_command``.
+
+Replicas must agree on the outcome of user code, whatever process runs it. So ``even_stack`` leaves it the same stack
+depth everywhere, and ``is_out_of_memory`` tells a MemoryError that every replica would raise from one of this process
+alone, which must then stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import Context
+from random import Random
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
+
+from concoord_ray.protocol.owners import Owner, Scope
+
+
+class CallContext:
+    """One execution of one command. ``seq`` is 0 when the ensemble itself acts, on a timer or an expiry."""
+
+    __slots__ = ("_caller", "_owner", "argument_bytes", "effects", "may_wait", "method", "object_id", "seq", "session")
+
+    def __init__(self, effects: Effects, session: int, seq: int, caller: str, object_id: int) -> None:
+        """``caller`` is the name of the call's owner."""
+        self.effects = effects
+        self.session = session
+        self.seq = seq
+        self._caller = caller
+        self._owner: Owner | None = None
+        self.object_id = object_id
+        self.method = ""
+        #: The size of the call's arguments in the log.
+        self.argument_bytes = 0
+        #: Whether the method may wait as its last act. Otherwise what it puts into a queue stays there if the call is
+        #: cancelled.
+        self.may_wait = False
+
+    @property
+    def owner(self) -> Owner:
+        """The caller of the method."""
+        if self._owner is None:  # Most calls never ask.
+            self._owner = Owner(self.session, self._caller)
+        return self._owner
+
+    def name_caller(self, name: str | None) -> None:
+        """Show the caller under this name in ``inspect()``, while it waits and while it holds what it takes now."""
+        if name is None:
+            return
+        if not isinstance(name, str):
+            raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
+        self._owner = Owner(self.session, self._caller, name)
+
+    def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        """Run user code as this call, and return its result.
+
+        Context variables begin anew. They (``decimal.getcontext().prec``, for one) belong to a thread, not to the
+        replicated state: a restored replica would compute with another precision.
+        """
+        _current.append(self)
+        try:
+            return Context().run(code, *arguments)
+        finally:
+            _current.pop()
+
+    def __repr__(self) -> str:
+        return f"<concoord command session={self.session:016x} seq={self.seq} object={self.object_id}>"
+
+
+def now() -> float:
+    """Return wall time in seconds since the epoch, the same on every replica and never falling; for replicated methods.
+
+    A ``@readonly`` method gets the leader's present time, even if nobody writes; such a read takes about as long as a
+    command.
+    """
+    return current().effects.wall_ns / 1e9
+
+
+def random() -> Random:
+    """Return a ``random.Random`` that draws the same numbers on every replica; for replicated methods."""
+    return current().effects.random()
+
+
+_current: list[CallContext] = []
+
+
+def current() -> CallContext:
+    """Return the executing call. Raises RuntimeError outside of replicated code."""
+    if not _current:
+        raise RuntimeError(
+            "This works only inside a method of a replicated object: decorate the class with @concoord.replicated "
+            "and call the method through its handle."
+        )
+    return _current[-1]
+
+
+def executing() -> CallContext | None:
+    """Return the executing call, or None outside of replicated code."""
+    return _current[-1] if _current else None
+
+
+class entered:  # noqa: N801  # Used as a function, like contextlib's own.
+    """Make ``context`` the current one for a ``with`` block.
+
+    Not a ``contextlib.contextmanager``: that sets the traceback of exceptions, through whatever ``__setattr__`` a
+    user's class has.
+    """
+
+    __slots__ = ("_context",)
+
+    def __init__(self, context: CallContext) -> None:
+        self._context = context
+
+    def __enter__(self) -> CallContext:
+        """Push the context."""
+        _current.append(self._context)
+        return self._context
+
+    def __exit__(self, *_: object) -> None:
+        """Restore the previous context."""
+        _current.pop()
+
+
+class Held(NamedTuple):
+    """One grant that was not given back yet."""
+
+    owner: Owner
+    since_ns: int
+    #: The fencing token, if there is one.
+    token: int | None = None
+    #: Levels of an RLock, or permits of a semaphore.
+    depth: int = 1
+
+
+_P = TypeVar("_P", bound="Primitive")
+
+
+class Primitive:
+    """Base of everything that parks calls, or grants things that can be taken back.
+
+    All methods run inside the executor, with a current ``CallContext``.
+
+    It cannot be copied: calls wait in this very object, and sessions hold it. If a copy took its place, as in an
+    attempt to undo what a method did, nobody would release what is held in it, and no waiter would wake.
+    """
+
+    #: The replicated object that created it, 0 if none did.
+    object_id = 0
+
+    def __new__(cls: type[_P], *_: object, **__: object) -> _P:
+        """Record which object the primitive belongs to."""
+        primitive = super().__new__(cls)
+        call = executing()
+        if call is not None:
+            primitive.object_id = call.object_id
+        return primitive
+
+    def __copy__(self) -> NoReturn:
+        raise TypeError(_no_copy(self))
+
+    def __deepcopy__(self, _: object) -> NoReturn:
+        raise TypeError(_no_copy(self))
+
+    def held(self) -> tuple[int, Iterable[Held]]:
+        """Return how many grants are held, and all of them, the oldest first."""
+        return 0, ()
+
+    def queues(self) -> Iterable[Waiters]:
+        """Return the queues of waiting calls."""
+        return ()
+
+    def timed_out(self, waiter: Waiter) -> Any:
+        """Handle the timeout of a waiter that has left the queue. Returns its call's result, or PARKED to wait on."""
+        return False
+
+    def gone(self, waiter: Waiter) -> None:
+        """Handle a waiter that left the queue because its call was cancelled or its session ended."""
+
+    def give_back(self, grant: Any) -> None:
+        """Undo a grant whose call was cancelled before its reply was acknowledged."""
+
+    def losing(self, scope: Scope) -> None:
+        """Wake calls that wait for this scope to lose what it holds. The scope's own calls are still parked."""
+
+    def release_scope(self, scope: Scope) -> None:
+        """Release what the scope held. It has ended, and none of its calls waits."""
+
+    def rings(self, alarm: Alarm) -> None:
+        """Handle an alarm of this primitive that is due."""
+
+
+def _no_copy(primitive: Primitive) -> str:
+    return (
+        f"a {type(primitive).__name__} cannot be copied: waiting calls and holders refer to this instance. Copy the "
+        f"other attributes of the object alone; to undo, put those back."
+    )
+
+
+class Waiter:
+    """One parked call."""
+
+    __slots__ = (
+        "deadline_ns",
+        "method",
+        "note",
+        "object_id",
+        "owner",
+        "parked_at_ns",
+        "primitive",
+        "queue",
+        "seq",
+        "session",
+    )
+
+    def __init__(
+        self,
+        context: CallContext,
+        queue: Waiters,
+        primitive: Primitive,
+        note: Any,
+        parked_at_ns: int,
+        deadline_ns: int | None,
+    ) -> None:
+        self.session = context.session
+        self.seq = context.seq
+        self.owner: Owner = context.owner
+        self.object_id = context.object_id
+        self.method = context.method
+        self.queue = queue
+        self.primitive = primitive
+        self.note = note
+        self.parked_at_ns = parked_at_ns
+        self.deadline_ns = deadline_ns
+
+
+class Waiters(Protocol):
+    """A queue of parked calls, as the state machine sees it. ``waiting.WaitQueue`` implements it."""
+
+    def __len__(self) -> int: ...
+
+    def __iter__(self) -> Iterator[Waiter]: ...
+
+    def remove(self, waiter: Waiter) -> None:
+        """Take out a waiter from any position."""
+
+
+class Alarm:
+    """A point in ensemble time at which ``primitive.rings`` is called, whether or not a call waits.
+
+    Set ``deadline_ns`` to None to turn it off.
+    """
+
+    __slots__ = ("deadline_ns", "primitive")
+
+    def __init__(self, primitive: Primitive, deadline_ns: int | None) -> None:
+        self.primitive = primitive
+        self.deadline_ns = deadline_ns
+
+
+class Effects(Protocol):
+    """The state machine's interface for primitives.
+
+    Implemented by the executor, and by ``ReadOnlyEffects`` where nothing may change.
+    """
+
+    @property
+    def time_ns(self) -> int:
+        """Ensemble time. It stands still within a batch."""
+
+    @property
+    def wall_ns(self) -> int:
+        """Replicated wall time. It never falls."""
+
+    @property
+    def may_tidy(self) -> bool:
+        """Whether shipped objects may set timers to free memory: not in a read, nor in a slot of an older release."""
+
+    def changing(self) -> None:
+        """Announce that a primitive is about to change. Raises in a read."""
+
+    def random(self) -> Random:
+        """Return a generator that draws the same numbers on every replica."""
+
+    def next_token(self) -> int:
+        """Return a fencing token above every earlier one of the whole ensemble."""
+
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
+        """Have ``primitive.rings`` called after so many seconds of ensemble time."""
+
+    def parked(self, waiter: Waiter) -> None:
+        """Record that the current call waits from now on."""
+
+    def waits(self, waiter: Waiter) -> bool:
+        """Return whether this is the waiter that its session lists, not a copy that a method made with ``pickle``."""
+
+    def answer(self, waiter: Waiter, result: Any) -> None:
+        """Answer the call of a waiter that was taken out of its queue."""
+
+    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+        """Record a grant: ``primitive.give_back(grant)`` undoes it if the call is cancelled in time."""
+
+    def holds(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that the scope holds something, for ``primitive.release_scope`` when it ends."""
+
+    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that the scope holds nothing of the primitive any more."""
+
+    def released(self, since_ns: int) -> None:
+        """Record the end of a hold that began at this ensemble time, for metrics."""
+
+    def describe(self, session: int) -> str:
+        """Return the description of a session's process."""
+
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """Return whether an instance is a deleted member of this object's group."""
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """Return a deep copy of a value of this object, in which replicated objects remain themselves."""
+
+
+class ReadOnlyEffects:
+    """Implements ``wait_queue.Effects`` for code that may change nothing: every change raises TypeError."""
+
+    may_tidy = False
+
+    def __init__(self, effects: Effects) -> None:
+        self._effects = effects
+        #: Whether the code has asked for the time.
+        self.saw_time = False
+
+    @property
+    def time_ns(self) -> int:
+        """See ``Effects``."""
+        self.saw_time = True
+        return self._effects.time_ns
+
+    @property
+    def wall_ns(self) -> int:
+        """See ``Effects``."""
+        self.saw_time = True
+        return self._effects.wall_ns
+
+    def changing(self) -> None:
+        """See ``Effects``."""
+        self._refuse("acquire, release or wake")
+
+    def random(self) -> Random:
+        """See ``Effects``."""
+        self._refuse("draw random numbers")
+
+    def next_token(self) -> int:
+        """See ``Effects``."""
+        self._refuse("draw a token")
+
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
+        """See ``Effects``."""
+        self._refuse("set an alarm")
+
+    def parked(self, waiter: Waiter) -> None:
+        """See ``Effects``."""
+        self._refuse("block")
+
+    def waits(self, waiter: Waiter) -> bool:
+        """See ``Effects``."""
+        self._refuse("wake a waiting call")
+
+    def answer(self, waiter: Waiter, result: Any) -> None:
+        """See ``Effects``."""
+        self._refuse("wake a waiting call")
+
+    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+        """See ``Effects``."""
+        self._refuse("be granted anything")
+
+    def holds(self, scope: Scope, primitive: Primitive) -> None:
+        """See ``Effects``."""
+        self._refuse("hold anything")
+
+    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        """See ``Effects``."""
+        self._refuse("release anything")
+
+    def released(self, since_ns: int) -> None:
+        """See ``Effects``."""
+        self._refuse("release anything")
+
+    def describe(self, session: int) -> str:
+        """See ``Effects``."""
+        return self._effects.describe(session)
+
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """See ``Effects``."""
+        return self._effects.is_deleted(object_id, instance)
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """See ``Effects``."""
+        return self._effects.copy(object_id, value)
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")

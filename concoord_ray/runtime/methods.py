@@ -1,0 +1,362 @@
+"""Decorators for methods of replicated classes (``readonly``, ``when``, ...), and what handles learn about methods."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, partial, partialmethod
+from types import CoroutineType, FunctionType, MethodType
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+_T_co = TypeVar("_T_co", covariant=True)
+_READONLY = "__concoord_readonly__"
+_BLOCKING = "__concoord_blocking__"
+_GUARD = "__concoord_guard__"
+_AWAITS_LOSS = "__concoord_awaits_loss__"
+_IN_CALLER = "__concoord_in_caller__"
+_GIVES_BACK = "__concoord_gives_back__"
+_TAKES = "__concoord_takes__"
+#: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
+COMMAND = "_concoord_command"
+#: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
+OPERATORS = frozenset(
+    f"__{name}__"
+    for name in (
+        *("bool", "call", "contains", "delitem", "enter", "exit", "float", "getitem"),
+        *("index", "int", "iter", "len", "next", "reversed", "setitem"),
+    )
+)
+
+
+class OnClass:
+    """An attribute that ``@replicated`` adds to a class in client processes. Replicas get the class without it.
+
+    Instances and subclasses see the class's own attribute of that name.
+    """
+
+    def __init__(self, cls: type, name: str) -> None:
+        self.name = name
+        #: The class's own attribute of that name, if there is one.
+        self.covered = [member for key, member in without_additions(vars(cls)).items() if key == name]
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        return self.of_class(instance, owner)
+
+    def of_class(self, instance: Any, owner: type) -> Any:
+        """Return what the attribute would be without this addition."""
+        mro = owner.__mro__
+        if not any(vars(base).get(self.name) is self for base in mro):
+            mro = instance.__mro__  # ``inspect`` passes the class as the instance.
+        at = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
+        for member in (*self.covered, *(vars(base)[self.name] for base in mro[at + 1 :] if self.name in vars(base))):
+            get = getattr(type(member), "__get__", None)
+            return member if get is None else get(member, instance, owner)
+        what = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
+        raise AttributeError(f"{what} has no attribute {self.name!r}")
+
+
+def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a class as its author wrote them."""
+    return {
+        name: own
+        for name, member in members.items()
+        for own in (member.covered if isinstance(member, OnClass) else [member])
+    }
+
+
+def static(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]:
+    """Return the first class that defines an attribute, and the raw attribute; (None, None) if none does."""
+    for base in mro:
+        for own in without_additions({name: vars(base)[name]}).values() if name in vars(base) else ():
+            return base, own
+    return None, None
+
+
+def functions(obj: Any) -> Iterator[FunctionType]:
+    """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
+    for _ in range(8):
+        if isinstance(obj, (staticmethod, classmethod, MethodType)):
+            obj = obj.__func__
+        elif isinstance(obj, property):
+            obj = obj.fget
+        elif isinstance(obj, (partial, partialmethod, cached_property)):
+            obj = obj.func
+        elif not issubclass(type(obj), (FunctionType, type)) and hasattr(obj, "__wrapped__"):
+            obj = obj.__wrapped__
+        else:
+            break
+    if isinstance(obj, FunctionType):
+        wrapped = vars(obj).get("__wrapped__")
+        if wrapped is not None and wrapped is not obj:
+            yield from functions(wrapped)
+        yield obj
+
+
+def readonly(method: _F) -> _F:
+    """Mark a method that changes nothing: it never enters the log, and is still linearizable.
+
+    It runs on the leader alone, after a majority of acceptors has confirmed that it still leads. Safe to retry.
+    """
+    if hasattr(method, _GUARD):
+        raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")
+    setattr(method, _READONLY, True)
+    return method
+
+
+def blocking(method: _F) -> _F:
+    """Mark a method that may wait although it does not take ``_concoord_command``.
+
+    The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove it from the queue.
+    """
+    setattr(method, _BLOCKING, True)
+    return method
+
+
+def takes(method: _F) -> _F:
+    """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
+
+    Nobody else can have that meanwhile, so dropping the ``ObjectRef`` of an unfinished call cancels it, as
+    ``ray.cancel`` does. Calls of other methods go on, as Ray's own do.
+    """
+    setattr(method, _TAKES, True)
+    return blocking(method)
+
+
+def gives_back(method: _F) -> _F:
+    """Mark a method that gives back what its caller took, such as ``release``. It must not wait.
+
+    The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
+    Ctrl-C or lack of a leader cancels it. It is executed once. Do not call it again after OutcomeUnknown.
+    """
+    setattr(method, _GIVES_BACK, True)
+    return method
+
+
+def awaits_loss(method: _F) -> _F:
+    """Mark a blocking method that returns True once its caller has lost something, such as a lock.
+
+    A client that cannot keep its lease returns True by itself, since the ensemble cannot reach it any more.
+    """
+    setattr(method, _AWAITS_LOSS, True)
+    return blocking(method)
+
+
+def in_caller(method: _F) -> _F:
+    """Mark a method that handles run in the caller's process, by calls of other methods.
+
+    Handles find how in ``client.blocks.IN_CALLER``. The marked method itself raises ``OnlyByHandle``.
+    """
+    setattr(method, _IN_CALLER, True)
+    return method
+
+
+class OnlyByHandle(TypeError):
+    """Raised by a method that only handles offer, since it runs in the caller's process."""
+
+
+class Block(Protocol[_T_co]):
+    """A context manager for ``with`` and ``async with`` that takes something on entry and gives it back on exit."""
+
+    def __enter__(self) -> _T_co: ...
+
+    def __exit__(self, *exception: object) -> None: ...
+
+    async def __aenter__(self) -> _T_co: ...
+
+    async def __aexit__(self, *exception: object) -> None: ...
+
+
+def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
+    """Mark a method whose calls wait until ``guard(self)`` is true, like a protected entry in Ada.
+
+    ``guard`` is a pure function of the object. A call that finds it false is parked, and runs, in order of arrival,
+    when the guard holds after some other call. If the guard raises, so does the call. Limit the waiting with
+    ``handle.method.options(timeout=...)``.
+
+    A guard may also see arguments of the call, by naming them: ``@when(lambda self, n: len(self.items) >= n)`` above
+    ``def take(self, n, into=None)``. Such guards cost more: after each call of the object they are evaluated for all
+    different arguments that calls wait with. At most ``runtime.waiting.MAX_DIFFERENT`` of these may wait at one object;
+    Overloaded is raised beyond that.
+    """
+    if not callable(guard):
+        raise TypeError(f"@when takes a function of the object, such as lambda self: self.items; not {guard!r}")
+
+    def mark(method: _F) -> _F:
+        if getattr(method, _READONLY, False):
+            raise TypeError(f"{method.__name__} is @readonly, so it cannot be guarded by @when: a read cannot wait")
+        setattr(method, _GUARD, _guard(guard, method))
+        return method
+
+    return mark
+
+
+class Guard(NamedTuple):
+    """The guard of one method, and which arguments of a call it sees."""
+
+    function: Callable[..., Any]
+    #: Names of the arguments that the guard sees; None is all, as they were given.
+    wanted: tuple[str, ...] | None
+    #: The method's positional parameters in order, and its defaults.
+    parameters: tuple[str, ...]
+    defaults: dict[str, Any]
+
+    @property
+    def sees_arguments(self) -> bool:
+        """Whether the guard depends on more than the object."""
+        return self.wanted != ()
+
+    def holds(self, instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Evaluate the guard for a call with these arguments."""
+        if self.wanted is None:
+            return bool(completed(self.function(instance, *args, **kwargs)))
+        if not self.wanted:
+            return bool(completed(self.function(instance)))
+        given = {**self.defaults, **dict(zip(self.parameters, args, strict=False)), **kwargs}
+        missing = [name for name in self.wanted if name not in given]
+        if missing:
+            raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard needs")
+        return bool(completed(self.function(instance, **{name: given[name] for name in self.wanted})))
+
+
+def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
+    """Return the ``Guard`` of a method. Raises TypeError if ``function`` names an unknown parameter."""
+    try:
+        own = list(inspect.signature(function).parameters.values())[1:]
+    except ValueError:  # A builtin without a signature.
+        own = []
+    if any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own):
+        return Guard(function, None, (), {})
+    known = {name: each for name, each in list(inspect.signature(method).parameters.items())[1:] if name != COMMAND}
+    for each in own:
+        if each.name not in known and each.default is each.empty:
+            raise TypeError(
+                f"the guard of {method.__name__} takes the argument {each.name!r}, which is not a parameter of "
+                f"{method.__name__}: it can name {', '.join(known) or 'none, since the method has no parameters'}"
+            )
+    return Guard(
+        function,
+        tuple(each.name for each in own if each.name in known),
+        tuple(name for name, each in known.items() if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)),
+        {name: each.default for name, each in known.items() if each.default is not each.empty},
+    )
+
+
+def completed(coroutine: Any) -> Any:
+    """Return the result of an ``async def`` that never suspends; any other value as it is."""
+    if type(coroutine) is not CoroutineType:
+        return coroutine
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    coroutine.close()
+    raise TypeError(
+        f"{coroutine.__qualname__} awaits something that is not ready, and replicated methods have no event loop. It "
+        f"has run up to there. Await in the caller, or let the call wait by @concoord.when(guard)."
+    )
+
+
+def guard_of(method: Callable[..., Any]) -> Guard:
+    """Return the guard of a method with MethodFlag.GUARDED."""
+    guard: Guard = getattr(method, _GUARD)
+    return guard
+
+
+def method_flags(cls: type) -> dict[str, int]:
+    """Return the flags of a class's public methods, properties and ``OPERATORS``, by name.
+
+    A class with ``acquire`` and ``release`` is treated as a lock, so these need no marks.
+    """
+    methods: dict[str, int] = {}
+    for name in dir(cls):
+        if name.startswith("_") and name not in OPERATORS:
+            continue
+        attribute = own_attribute(cls, name)
+        flags = MethodFlag.PLAIN
+        if getter(attribute) is not attribute:
+            flags |= MethodFlag.PROPERTY
+            attribute = getter(attribute)
+        if not callable(attribute) or inspect.isclass(attribute):
+            continue
+        if getattr(attribute, _READONLY, False):
+            flags |= MethodFlag.READONLY
+        if _takes_command(attribute):
+            flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
+        if hasattr(attribute, _GUARD):
+            flags |= MethodFlag.GUARDED | MethodFlag.PARKS
+        if getattr(attribute, _BLOCKING, False):
+            flags |= MethodFlag.PARKS
+        if getattr(attribute, _AWAITS_LOSS, False):
+            flags |= MethodFlag.AWAITS_LOSS
+        if getattr(attribute, _IN_CALLER, False):
+            flags |= MethodFlag.IN_CALLER
+        if getattr(attribute, _GIVES_BACK, False):
+            flags |= MethodFlag.GIVES_BACK
+        if getattr(attribute, _TAKES, False):
+            flags |= MethodFlag.TAKES
+        methods[name] = int(flags)
+    for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
+        if take in methods and give_back in methods:
+            methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
+            if not methods[give_back] & MethodFlag.GUARDED:  # A guarded method waits.
+                methods[give_back] |= int(MethodFlag.GIVES_BACK)
+    for name, each in methods.items():
+        if each & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
+            methods[name] = each & ~int(MethodFlag.PARKS)
+    return methods
+
+
+def check_names(cls: type, methods: Mapping[str, int]) -> None:
+    """Refuse methods that could not be called, because handles have attributes of their own by these names."""
+    for name, flags in methods.items():
+        if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
+            raise ConfigurationError(
+                f"{cls.__qualname__}.{name} could not be called: {name!r} is an attribute of every handle. Give the "
+                f"method another name, or, if only other methods call it, one that starts with _."
+            )
+
+
+def own_attribute(cls: type, name: str) -> Any:
+    """Return an attribute of a class as its author wrote it, None if there is none."""
+    added = inspect.getattr_static(cls, name, None)
+    try:
+        return added.of_class(None, cls) if isinstance(added, OnClass) else getattr(cls, name)
+    except AttributeError:  # Such as an abstract class's ``__abstractmethods__``.
+        return None
+
+
+def getter(attribute: Any) -> Any:
+    """Return the method behind a property, or the attribute itself if it is no property."""
+    if isinstance(attribute, cached_property):
+        return attribute.func
+    return attribute.fget if isinstance(attribute, property) else attribute
+
+
+def with_command(
+    method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], command: Any
+) -> tuple[Any, ...]:
+    """Insert ``_concoord_command`` where the bound method expects it. Returns the positional arguments."""
+    if args:
+        named = [name for name, each in inspect.signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
+        place = named.index(COMMAND) if COMMAND in named else len(args)
+        if place < len(args):
+            return (*args[:place], command, *args[place:])
+    kwargs[COMMAND] = command
+    return args
+
+
+def _takes_command(method: Callable[..., Any]) -> bool:
+    try:
+        return COMMAND in inspect.signature(method).parameters
+    except (TypeError, ValueError):  # A builtin without a signature.
+        return False
+
+
+def no_method(info: ObjectInfo, method: str) -> AttributeError:
+    """Return the error for a method that an object does not have."""
+    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}")

@@ -1,0 +1,69 @@
+"""``call_later``: let a replicated object act at a later time, without a caller, as alarms do in Durable Objects."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.protocol.marker import mark
+from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
+from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.methods import completed
+
+#: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
+LONGEST_DELAY_S = 1e9
+
+
+class CallbackFailed(Exception):
+    """A timer's callback has raised the cause of this exception, and there is no caller to receive it."""
+
+
+class Timer(Primitive):
+    """A pending ``concoord.call_later``. Keep it in an attribute if it may have to be cancelled."""
+
+    def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        self._callback = callback
+        self._args = args
+        self._alarm = current().effects.alarm(self, seconds)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the callback has yet to run."""
+        return self._alarm.deadline_ns is not None
+
+    def cancel(self) -> None:
+        """Keep the callback from running. No effect if it has run."""
+        current().effects.changing()
+        self._alarm.deadline_ns = None
+
+    def rings(self, alarm: Alarm) -> None:
+        """See ``Primitive``."""
+        effects = current().effects
+        if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):
+            return
+        mark(self.object_id, f"the timer {getattr(self._callback, '__qualname__', 'of the object')}")
+        try:
+            context = CallContext(effects, 0, 0, "", self.object_id)
+            context.run(completed, (context.run(self._callback, self._args),))
+        except BaseException as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            raise CallbackFailed from error
+
+
+def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
+    """Run ``callback(*args)`` once, after ``seconds``; for replicated methods. Usually it is a method of ``self``.
+
+    The callback runs in the log, like a call, whichever members have died meanwhile; then ``@when`` guards are
+    evaluated again. It is never early. Time in which the whole ensemble was stopped does not count. The timers of an
+    object's methods end when it is deleted.
+
+    The callback has no caller, so it cannot wait. If it raises, it is undone and the object is quarantined;
+    after ``concoord.upgrade`` it runs again: a method with its new code, a lambda with its old.
+    """
+    if inspect.iscoroutinefunction(callback) or not callable(callback):
+        raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")
+    if not seconds <= LONGEST_DELAY_S:
+        raise ValueError(f"call_later({seconds!r}, ...): give a number of seconds, at most {LONGEST_DELAY_S:.0e}")
+    return Timer(max(0.0, float(seconds)), callback, args)

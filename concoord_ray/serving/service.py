@@ -1,0 +1,686 @@
+"""The client-facing part of a replica: put requests into batches, answer clients, and judge leases.
+
+Pure: it owns the replica's part in consensus, and does no I/O. Its role carries ``decisions`` and ``reads`` to the
+executor, in that order, and the results back to ``executed`` and ``answer``. So user code never holds up heartbeats,
+elections or the log.
+
+Invariants:
+
+- an entry may be proposed any number of times, by any leader; the executor executes it once;
+- a reply goes to every client that asked for it under this leadership. Routes are not replicated: at a change of leader
+  clients are told, and send their unanswered calls again;
+- accepted and unexecuted work is bounded (``Backlog``, ``Readings``); beyond that clients are told ``Busy``;
+- the leader alone judges leases, on its own monotonic clock, from the moment it began to lead. Its judgement takes
+  effect only through the log, and is void if the session logged anything that the leader had not seen.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import accumulate
+from math import floor
+
+import msgspec
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.messages import (
+    Heartbeat,
+    Member,
+    Message,
+    P2b,
+    Pong,
+    Role,
+    SnapshotChunk,
+    SnapshotComing,
+    SnapshotPull,
+)
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import (
+    Batch,
+    Entry,
+    ExpireSession,
+    Outcome,
+    Quarantine,
+    Reading,
+    Refusal,
+    Verdict,
+    encode_message,
+)
+from concoord_ray.protocol.messages import (
+    Busy,
+    KeepAlive,
+    Kept,
+    Leading,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+    ServiceMessage,
+)
+from concoord_ray.protocol.results import Applied, DigestReport, Reinstall, too_large
+from concoord_ray.serving.transfer import StateKeeping, StateMessage
+
+#: Bytes of an entry besides its command and acks, and of each ack.
+_ENTRY_BYTES = 32
+_ACK_BYTES = 18
+
+_MAX_BATCH_COMMANDS = 4096
+#: The most calls that a batch lists as having raised.
+_MAX_RAISED = 32
+_MAX_BATCH_BYTES = 4 << 20
+_MAX_BYTES_IN_FLIGHT = 16 << 20
+
+
+def size_of(entry: Entry) -> int:
+    """Return an upper bound of an entry's size in a batch, unless its numbers are absurd."""
+    return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks)
+
+
+class Backlog:
+    """The commands that the leader has accepted and not yet executed, and their size.
+
+    A command counts until its slot is applied here: while it waits to be proposed, while acceptors vote, and while user
+    code holds up the executor. So this limit bounds every queue behind the leader. Parked calls do not count any more:
+    however many wait for a lock, its release is accepted.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._max_taken, self._max_taken_bytes = config.max_queued_commands, config.max_queued_bytes
+        self._limit_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
+        #: The entries that wait to be proposed, and their size.
+        self.waiting: list[Entry] = []
+        self._waiting_bytes = 0
+        self._taken = 0
+        self._taken_bytes = 0
+        #: Proposed and not applied, as (slot, number of entries, size).
+        self._proposed: deque[tuple[int, int, int]] = deque()
+
+    def is_full(self) -> bool:
+        """Return whether clients' commands must be refused for now."""
+        return self._taken >= self._max_taken or self._taken_bytes >= self._max_taken_bytes
+
+    def take(self, entry: Entry, size_bytes: int) -> None:
+        """Add an entry of this ``size_of``. The ensemble's own are added even if the backlog is full."""
+        self.waiting.append(entry)
+        self._waiting_bytes += size_bytes
+        self._taken += 1
+        self._taken_bytes += size_bytes
+
+    def next_batch(self, slot: int) -> tuple[Entry, ...]:
+        """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
+        entries, size_bytes = self.waiting, self._waiting_bytes
+        if len(entries) <= _MAX_BATCH_COMMANDS and size_bytes <= self._limit_bytes:
+            self.waiting = []
+        else:
+            sizes = list(accumulate(map(size_of, entries[:_MAX_BATCH_COMMANDS])))
+            count = max(1, bisect_right(sizes, self._limit_bytes))
+            entries, self.waiting, size_bytes = entries[:count], entries[count:], sizes[count - 1]
+        self._waiting_bytes -= size_bytes
+        self._proposed.append((slot, len(entries), size_bytes))
+        return tuple(entries)
+
+    def has_window(self, decided_below: int) -> bool:
+        """Return whether less than ``_MAX_BYTES_IN_FLIGHT`` is proposed in slots from ``decided_below`` on."""
+        if self._taken_bytes < _MAX_BYTES_IN_FLIGHT:
+            return True
+        size = 0
+        for slot, _, size_bytes in reversed(self._proposed):
+            if slot < decided_below:
+                break
+            size += size_bytes
+        return size < _MAX_BYTES_IN_FLIGHT
+
+    def applied(self, below: int) -> None:
+        """Stop counting entries in slots below this one, which are applied."""
+        while self._proposed and self._proposed[0][0] < below:
+            _, entries, size = self._proposed.popleft()
+            self._taken -= entries
+            self._taken_bytes -= size
+
+    def clear(self) -> None:
+        """Forget everything, because another replica leads."""
+        self.waiting.clear()
+        self._proposed.clear()
+        self._taken = self._taken_bytes = self._waiting_bytes = 0
+
+
+Key = tuple[int, int]
+
+#: Decay of the estimated result size, per answer.
+_FORGETTING = 0.9
+#: Maximum number of concurrent reads, and the same before any result size is known.
+_AT_ONCE = 32
+_AT_ONCE_AT_FIRST = 8
+_READ_RESULTS_BYTES = 32 << 20
+
+
+class _Round(msgspec.Struct, frozen=True, gc=False):
+    """Reads that wait for one confirmation round, and then for the barrier."""
+
+    nonce: int
+    barrier: int
+    readings: list[Reading]
+
+
+class Readings:
+    """The reads of one leadership. Each waits for a confirmation round, for the read barrier, and for its turn.
+
+    A read is executed only after a confirmation round that began after its arrival, on a state that has every slot
+    below the barrier taken at that moment. It may run later, on a newer state, so reads take turns. Results are made
+    only as fast as there is room for them:
+
+    - so many reads run at once that their results make about ``_READ_RESULTS_BYTES``, judged by the largest recent one;
+    - reads of a client that does not accept what it was already sent wait until it does, and hold up no others.
+
+    All unanswered reads are bounded in number and size.
+
+    A read that looks at the clock gets a time that is in the log. If no slot stamped after its arrival is applied yet,
+    ``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the read
+    again once that is applied. So the read has a place among the log's slots, with the state and time of that place.
+    Hence, whoever leads, and whatever the replicas' clocks say:
+
+    - a read sees the leader's time at some moment between its call and its answer. (While a new leader's clock is
+      behind times already given out, time stands still.)
+    - if one call ends before another begins, the other sees no earlier time, be they reads or commands;
+    - a read that sees a later time than another sees no older state.
+
+    Such a read waits for the log as a command does, unless a slot has just been logged. Other reads never touch the
+    log.
+    """
+
+    def __init__(self, replica: Replica, config: Config, may_answer: Callable[[Key], bool]) -> None:
+        #: Reads to execute after every decision now in ``replica.outputs``.
+        self.ready: list[Reading] = []
+        self._replica = replica
+        self._config = config
+        self._may_answer = may_answer
+        self._waiting: list[Reading] = []
+        self._confirming: _Round | None = None
+        self._confirmed: deque[_Round] = deque()
+        #: Past the barrier, waiting for their turn.
+        self._turn: deque[Reading] = deque()
+        #: Reads that asked for a time that is not in the log yet.
+        self.early: list[Reading] = []
+        #: Given to the executor, and not answered.
+        self._running: set[Key] = set()
+        #: The size of every read that is not answered.
+        self.unanswered: dict[Key, int] = {}
+        self._bytes = 0
+        #: The estimated size of a result, and how many reads may therefore run at once.
+        self._result_bytes = _READ_RESULTS_BYTES / _AT_ONCE_AT_FIRST
+        self._at_once = _AT_ONCE_AT_FIRST
+        #: No client has room for the results of the reads in ``_turn``.
+        self._is_stuck = False
+
+    def is_full(self) -> bool:
+        """Return whether further reads must be refused for now."""
+        config = self._config
+        return len(self.unanswered) >= config.max_queued_commands or self._bytes >= config.max_queued_bytes
+
+    def wants_flush(self) -> bool:
+        """Return whether ``advance`` would make progress."""
+        if self._turn and len(self._running) < self._at_once and not self._is_stuck:
+            return True
+        if self._confirmed and self._confirmed[0].barrier <= self._replica.learner.next_slot:
+            return True
+        if self._confirming is None:
+            return bool(self._waiting) and self._replica.may_confirm
+        return self._replica.confirmed_nonce >= self._confirming.nonce
+
+    def flushes_at_once(self) -> bool:
+        """Return whether reads wait for a confirmation round, and none is in flight; or one has ended."""
+        if self._confirming is not None:
+            return self._replica.confirmed_nonce >= self._confirming.nonce
+        return bool(self._waiting) and self._replica.may_confirm
+
+    def take(self, entry: Entry, size_bytes: int) -> None:
+        """Add a read."""
+        self._waiting.append(Reading(entry, self._replica.leader.next_slot))
+        self.unanswered[entry.session, entry.seq] = size_bytes
+        self._bytes += size_bytes
+
+    def answered(self, key: Key, result_bytes: int) -> None:
+        """Record that a call was answered. Calls that are not reads are ignored."""
+        size = self.unanswered.pop(key, None)
+        if size is not None:
+            self._bytes -= size
+            self._running.discard(key)
+            if self._at_once < _AT_ONCE or result_bytes > self._result_bytes:
+                self._result_bytes = max(result_bytes, _FORGETTING * self._result_bytes, 1.0)
+                self._at_once = max(1, min(_AT_ONCE, int(_READ_RESULTS_BYTES / self._result_bytes)))
+
+    def too_early(self, reading: Reading) -> None:
+        """Keep a read that asked for the time, to run it again once that is logged."""
+        key = reading.entry.session, reading.entry.seq
+        if key in self.unanswered:
+            self._running.discard(key)
+            self.early.append(reading)
+
+    def applied(self, next_slot: int) -> None:
+        """Let reads run that waited for the time in a slot below this one."""
+        self._turn.extend(reading for reading in self.early if reading.since_slot < next_slot)
+        self.early = [reading for reading in self.early if reading.since_slot >= next_slot]
+        self._is_stuck = False
+
+    def room(self) -> None:
+        """Record that some client has room for results again."""
+        self._is_stuck = False
+
+    def advance(self, now_s: float) -> None:
+        """Move reads on to their next stage, and begin a confirmation round if one is needed."""
+        confirming, replica = self._confirming, self._replica
+        if confirming is not None and replica.confirmed_nonce >= confirming.nonce:
+            self._confirmed.append(confirming)
+            self._confirming = None
+        while self._confirmed and self._confirmed[0].barrier <= replica.learner.next_slot:
+            self._turn.extend(self._confirmed.popleft().readings)
+            self._is_stuck = False
+        if self._turn and not self._is_stuck:
+            self._release()
+        if self._waiting and self._confirming is None and replica.may_confirm:
+            barrier = replica.read_barrier
+            self._confirming = _Round(replica.confirm(now_s), barrier, self._waiting)
+            self._waiting = []
+
+    def clear(self) -> None:
+        """Forget everything, because another replica leads."""
+        self._waiting.clear()
+        self._confirming = None
+        self._confirmed.clear()
+        self._turn.clear()
+        self.early.clear()
+        self.unanswered.clear()
+        self._running.clear()
+        self._bytes = 0
+        self.ready.clear()
+
+    def _release(self) -> None:
+        """Let as many reads run as may, but for those whose clients have no room."""
+        turn, left = self._turn, len(self._turn)
+        while left > 0:
+            if len(self._running) >= self._at_once:
+                return
+            left -= 1
+            reading = turn.popleft()
+            key = reading.entry.session, reading.entry.seq
+            if key not in self.unanswered:  # Answered by a run from an earlier leadership of this replica.
+                continue
+            if self._may_answer(key):
+                self._running.add(key)
+                self.ready.append(reading)
+            else:
+                turn.append(reading)
+        self._is_stuck = len(turn) > 0
+
+
+#: Heartbeat intervals within which a majority of the acceptors must have answered.
+_HEARD_HEARTBEATS = 5
+#: How many routes a disconnect looks at, on average.
+_ROUTES_PER_DISCONNECT = 100
+_CLIENT = Role.CLIENT
+
+
+#: A client or gateway, and a message for it.
+ToClient = tuple[Member, ServiceMessage]
+
+
+@dataclass(slots=True)
+class _Lease:
+    ttl_s: float
+    until_s: float
+
+
+class Service:
+    """The client-facing part of one replica.
+
+    Its role calls ``flush`` at once if ``flushes_at_once``, else at the end of the loop's turn if ``wants_flush``. All
+    that has come by then is one batch.
+    """
+
+    def __init__(self, replica: Replica, config: Config, now_s: float) -> None:
+        self.replica = replica
+        #: Messages for the role to send, in order.
+        self.to_clients: list[ToClient] = []
+        #: Keeps this replica's state equal to the others'.
+        self.state = StateKeeping(replica, config)
+        self._config = config
+        self._max_payload_bytes = config.max_payload_bytes
+        self._clients: dict[Member, None] = {}
+        self._routes: dict[tuple[int, int], list[Member]] = {}
+        #: Disconnected clients that routes still name. They are removed together, since that takes a look at each.
+        self._left: set[Member] = set()
+        self._backlog = Backlog(config)
+        self._leases: dict[int, _Lease] = {}
+        #: No lease ends before this time.
+        self._leases_hold_until_s = now_s
+        #: The role takes the reads that are ``ready`` from here.
+        self.readings = Readings(replica, config, self._may_answer)
+        #: Clients whose connections have no room for more messages.
+        self._crowded: set[Member] = set()
+        #: Sessions with too many unacknowledged results.
+        self._overfull: tuple[int, ...] = ()
+        self._standing: tuple[bool, int | None, bool] = (False, None, True)
+        self._time_ns = 0
+        self._time_at_s = now_s
+        self._next_deadline_ns: int | None = None
+        #: The latest stamp that this leadership has proposed, and its slot.
+        self._stamped_ns = self._stamped_slot = -1
+        self._ticked_at_s = now_s
+        #: Every slot below this one is applied here.
+        self.applied_slot = 0
+        #: For the next batch: the last fencing token, and the calls that have raised from ``_checked_slot`` on.
+        self._last_token = self._checked_slot = 0
+        self._raised: dict[tuple[int, int], None] = {}
+        self.quarantined: tuple[Quarantine, ...] = ()
+
+    def wants_flush(self) -> bool:
+        """Return whether ``flush`` has something to propose, or reads to move on."""
+        if self._backlog.waiting and self._has_window():
+            return True
+        if not self.readings.unanswered:
+            return False
+        return self.readings.wants_flush() or self._reads_need_time()
+
+    def flushes_at_once(self) -> bool:
+        """Return whether to ``flush`` now, not at the end of the loop's turn, since waiting would batch no more.
+
+        That is so if no slot or confirmation round is in flight, whose end would bring more commands or reads.
+        """
+        if self._backlog.waiting:
+            return self.replica.leader.has_window(1)
+        return self.readings.flushes_at_once() if self.readings.unanswered else False
+
+    def _has_window(self) -> bool:
+        """Return whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth.
+
+        A new leader first executes what it has adopted. If that fails, no new call counts as perhaps answered.
+        """
+        if self.applied_slot < self.replica.leader.adopted_below:
+            return False
+        return self._may_stamp() and self._backlog.has_window(self.replica.learner.next_slot)
+
+    def _reads_need_time(self) -> bool:
+        """Return whether reads wait for a stamp that was not proposed yet. A full log takes none for them either."""
+        if not self.readings.early:
+            return False
+        needed_slot = max(reading.since_slot for reading in self.readings.early)
+        return needed_slot > self._stamped_slot and self._may_stamp() and not self._log_is_full()
+
+    def _may_stamp(self) -> bool:
+        return self.replica.leader.has_window(self._config.max_slots_in_flight)
+
+    @property
+    def n_sessions(self) -> int:
+        """The number of open sessions."""
+        return len(self._leases)
+
+    def age_s(self, stamp_ns: int, now_s: float) -> float:
+        """Return the time since this leader stamped a slot."""
+        return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
+
+    def next_deadline_in_s(self, now_s: float) -> float | None:
+        """Return the time until ``flush`` has to stamp a slot for the next deadline; None if it need not."""
+        deadline_ns = self._next_deadline_ns
+        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self.replica.leader.is_leading:
+            return None
+        return (deadline_ns - self._now_ns(now_s)) / 1e9
+
+    def crowded(self, client: Member) -> None:
+        """Make no results for the client until it has room: its connection is full."""
+        self._crowded.add(client)
+
+    def has_room(self, client: Member) -> None:
+        """Make results for the client again."""
+        self._crowded.discard(client)
+        self.readings.room()
+
+    # Events.
+
+    def receive_peer(self, source: Member, message: Message | StateMessage, now_s: float) -> None:
+        """Handle a message from an acceptor or another replica."""
+        if type(message) is P2b or type(message) is Pong:
+            self.replica.receive(source, message, now_s)
+            if self.replica.leader.is_leading:  # No such answer begins a leadership, so nothing has changed.
+                return
+        elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict)):
+            self.state.receive(source, message, now_s)
+        else:
+            self.replica.receive(source, message, now_s)
+            if isinstance(message, Heartbeat) and source == self.replica.election.leader:
+                self._time_ns, self._time_at_s = message.time_ns, now_s
+        self._notice_leadership(now_s)
+
+    def connected(self, peer: Member, now_s: float) -> None:
+        """Handle a new connection: send peers what they missed, and tell clients who leads."""
+        if peer.role in (Role.ACCEPTOR, Role.REPLICA):
+            self.replica.connected(peer, now_s)
+        elif peer.role in (Role.CLIENT, Role.GATEWAY):
+            if peer in self._left:
+                self._prune_routes()
+            self._clients[peer] = None
+            self._tell_standing(peer)
+
+    def disconnected(self, peer: Member, now_s: float) -> None:
+        """Handle a closed connection."""
+        if peer.role in (Role.CLIENT, Role.GATEWAY):
+            self._clients.pop(peer, None)
+            self.has_room(peer)
+            self._left.add(peer)
+            if len(self._routes) <= _ROUTES_PER_DISCONNECT * len(self._left):
+                self._prune_routes()
+        else:
+            self.replica.disconnected(peer, now_s)
+
+    def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
+        """Handle a message from a client or gateway."""
+        if not self.replica.leader.is_leading:
+            self._tell_standing(client)
+            if type(message) is KeepAlive and message.session == 0:
+                self.replica.probed(now_s)
+        elif type(message) is Request or type(message) is Read:
+            self._receive_call(client, message, now_s)
+        elif isinstance(message, KeepAlive) and self._keeps(message.session, now_s):
+            self.to_clients.append((client, Kept(message.session, message.sent_ns)))
+
+    def executed(self, applied: Applied, now_s: float) -> None:
+        """Handle the executor's results for some slots."""
+        self.applied_slot = self.replica.truncation.applied_slot = applied.next_slot
+        if applied.time_ns > self._now_ns(now_s):
+            self._time_ns, self._time_at_s = applied.time_ns, now_s
+        if self.readings.early:
+            self.readings.applied(applied.next_slot)
+        self._next_deadline_ns = applied.next_deadline_ns
+        self._backlog.applied(applied.next_slot)
+        self._overfull, self._last_token = applied.crowded, applied.last_token
+        self.replica.truncation.is_eager = applied.has_user_code  # Its libraries may change before a replay.
+        if applied.raised:
+            self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
+            self._raised, self._checked_slot = {}, applied.next_slot
+        if applied.size is not None:
+            self.replica.membership.resize(applied.size, applied.resized_slot)
+        if applied.quarantined is not None:
+            self.quarantined = applied.quarantined
+        if applied.verdicts:
+            self.state.obeyed(applied.verdicts, applied.next_slot, is_late=applied.is_late, now_s=now_s)
+        if applied.opened or applied.ended or applied.digests:
+            for session, ttl_ns in applied.opened:
+                self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
+                self._leases_hold_until_s = min(self._leases_hold_until_s, now_s + ttl_ns / 1e9)
+            for session in applied.ended:
+                self._leases.pop(session, None)
+            for report in applied.digests:
+                self.state.reached(report, now_s)
+        if not self.replica.leader.is_leading:  # First, so that a leader found to have diverged sends no replies.
+            self._notice_leadership(now_s)
+        for reply in applied.replies:
+            self.answer(reply)
+
+    def answer(self, reply: Reply | Reading) -> None:
+        """Send a reply to every client that asked for it. A ``Reading`` comes back if it has to wait for the time."""
+        if not isinstance(reply, Reply):
+            self.readings.too_early(reply)
+            return
+        key = reply.session, reply.seq
+        route = self._routes.pop(key, None)
+        if route is not None:
+            if self.readings.unanswered:
+                self.readings.answered(key, len(reply.payload))
+            if len(reply.payload) > self._max_payload_bytes:
+                reply = self._too_large(reply.session, reply.seq, "the result of this read", len(reply.payload))
+            for client in route:
+                if not self._left or client not in self._left:
+                    self.to_clients.append((client, reply))
+
+    def tick(self, now_s: float) -> None:
+        """Handle the passing of time, after everything that had arrived was received."""
+        if now_s - self._ticked_at_s > self._config.election_timeout_s:
+            self._restart_leases(now_s)  # This process paused; the clients were not silent.
+        self._ticked_at_s = now_s
+        self.replica.time_ns = self._now_ns(now_s)
+        self.replica.tick(now_s)
+        self.state.tick(now_s)
+        self._notice_leadership(now_s)
+        if self.replica.is_leader and now_s >= self._leases_hold_until_s:
+            self._expire_leases(now_s)
+
+    def flush(self, now_s: float, wall_ns: int) -> None:
+        """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
+        leader = self.replica.leader
+        if not leader.is_leading:
+            return
+        while self._backlog.waiting and self._has_window():
+            self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
+        deadline_ns = self._next_deadline_ns
+        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self._now_ns(now_s) and self._may_stamp():
+            self._propose((), now_s, wall_ns)
+        if self.readings.unanswered:
+            if self._reads_need_time():
+                self._propose((), now_s, wall_ns)
+            self.readings.advance(now_s)
+
+    def propose_verdicts(self, now_s: float, wall_ns: int) -> None:
+        """Propose the verdicts that are due, even if the backlog or the log is full. Call it after ``tick``."""
+        if self.replica.is_leader and self._may_stamp() and (verdicts := self.state.verdicts.take_due(now_s)):
+            self._propose((), now_s, wall_ns, verdicts)
+
+    def _is_connected(self, now_s: float) -> bool:
+        """Return whether a majority of the acceptors answered recently.
+
+        A leader cut off from them may have a successor, which judges leases itself: it must not confirm any.
+        """
+        return now_s - self.replica.majority_heard_at_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s
+
+    # Requests.
+
+    def _receive_call(self, client: Member, message: Request | Read, now_s: float) -> None:
+        entry = message.entry
+        if client.role is _CLIENT:
+            self._renew(entry.session, now_s)
+        key, size_bytes = (entry.session, entry.seq), size_of(entry)
+        route = self._routes.get(key)
+        if route is not None:  # Under way, or parked: a client that asks again is answered too.
+            if client not in route:
+                route.append(client)
+        elif type(message) is Read:
+            if self.readings.is_full():
+                self.to_clients.append((client, Busy(*key)))
+            else:
+                self._routes[key] = [client]
+                self.readings.take(entry, size_bytes)
+        elif size_bytes > self._max_payload_bytes:
+            self.to_clients.append((client, self._too_large(*key, "it", size_bytes)))
+        elif self._backlog.is_full() or self._log_is_full():
+            self.to_clients.append((client, Busy(*key)))
+        else:
+            self._routes[key] = [client]
+            self._backlog.take(entry, size_bytes)
+
+    def _prune_routes(self) -> None:
+        for route in self._routes.values():
+            route[:] = [client for client in route if client not in self._left]
+        self._left.clear()
+
+    def _may_answer(self, key: tuple[int, int]) -> bool:
+        """Return whether a client that asked has room for the answer, or none is connected any more."""
+        route = self._routes.get(key) if self._crowded else None
+        return not route or not self._crowded.issuperset(route)
+
+    def _log_is_full(self) -> bool:
+        """Return whether a replica still needs a full log. Commands wait until that replica catches up or leaves."""
+        return self.replica.learner.log_bytes >= self._config.max_log_bytes
+
+    def _too_large(self, session: int, seq: int, what: str, size_bytes: int) -> Reply:
+        error = too_large(seq, what, size_bytes, self._max_payload_bytes)
+        refusal = Refusal(type(error).__name__, str(error))
+        return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
+
+    def _propose(
+        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()
+    ) -> None:
+        self._stamped_ns = self._now_ns(now_s)
+        applied, raised = self.applied_slot, tuple(self._raised)
+        outcomes = self._last_token, applied - self._checked_slot, raised
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes)
+        self._checked_slot = applied
+        self._raised.clear()
+        self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
+
+    def _now_ns(self, now_s: float) -> int:
+        """Return ensemble time: the last known value, advanced at this process's monotonic rate."""
+        since_s = now_s - self._time_at_s
+        return self._time_ns + floor(since_s * 1e9) if since_s > 0.0 else self._time_ns
+
+    # Leases.
+
+    def _keeps(self, session: int, now_s: float) -> bool:
+        """Return whether to answer a ``KeepAlive``. Session 0 only asks whether the leader is alive."""
+        return session == 0 or (self._renew(session, now_s) and self._is_connected(now_s))
+
+    def _renew(self, session: int, now_s: float) -> bool:
+        lease = self._leases.get(session)
+        if lease is not None:
+            lease.until_s = now_s + lease.ttl_s
+        return lease is not None
+
+    def _restart_leases(self, now_s: float) -> None:
+        for lease in self._leases.values():
+            lease.until_s = now_s + lease.ttl_s
+
+    def _expire_leases(self, now_s: float) -> None:
+        seen_slot = self.replica.learner.next_slot - 1
+        for session, lease in self._leases.items():
+            if lease.until_s <= now_s:
+                lease.until_s = now_s + lease.ttl_s  # If the log voids this, judge again after another lease.
+                entry = Entry(0, 0, (), encode_message(ExpireSession(session, seen_slot)))
+                self._backlog.take(entry, size_of(entry))
+        self._leases_hold_until_s = min((lease.until_s for lease in self._leases.values()), default=now_s)
+
+    # Tell clients who leads.
+
+    def _notice_leadership(self, now_s: float) -> None:
+        replica = self.replica
+        leader = replica.election.leader
+        has_quorum = leader is not None or replica.has_quorum(now_s)
+        standing = (replica.is_leader, leader.index if leader is not None else None, has_quorum)
+        if standing == self._standing:
+            return
+        was_leader, self._standing = self._standing[0], standing
+        if replica.is_leader and not was_leader:
+            self._stamped_ns = self._stamped_slot = -1
+            self._checked_slot = self.applied_slot
+            self._restart_leases(now_s)
+        elif was_leader and not replica.is_leader:
+            self._routes.clear()
+            self._backlog.clear()
+            self.readings.clear()
+        for client in self._clients:
+            self._tell_standing(client)
+
+    def _tell_standing(self, client: Member) -> None:
+        is_leader, leader, has_quorum = self._standing
+        message: ServiceMessage = Leading() if is_leader else NotLeader(leader, has_quorum)
+        self.to_clients.append((client, message))

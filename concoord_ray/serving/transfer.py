@@ -1,0 +1,536 @@
+"""Snapshots between replicas and to disk, and repair of replicas whose state is wrong.
+
+A replica that has fallen behind every log pulls a snapshot, chunk by chunk. The receiver asks for each chunk, of any
+replica that answers, so that a large snapshot never fills a connection that other messages need, and no sender keeps
+track of receivers. The sender takes a snapshot unless it holds one that will do, and drops it when nobody has pulled
+for a while. The leader is asked last: it has other work.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Union
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import COPIES, NEVER, Learner
+from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import Verdict
+from concoord_ray.protocol.results import DigestReport, Reinstall
+from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.serving.divergence import Comparison
+from concoord_ray.serving.verdicts import Verdicts
+
+logger = logging.getLogger(__name__)
+
+#: Election timeouts for which a replica that is out of step leaves the leadership to others.
+_OUT_OF_STEP_ELECTIONS = 3
+#: Another replica is asked after this many retransmission intervals of silence.
+_PATIENCE = 20
+#: The same for a replica that has said that it is taking a snapshot.
+_LONG_PATIENCE = 240
+#: A request is repeated after this many times what the last answer took: a slow link must not fill up with answers.
+_SLOWER = 4
+#: The snapshot number in a pull that accepts any snapshot which is new enough.
+_ANY = -1
+#: Size of the part of a snapshot in one message.
+_CHUNK_BYTES = 1 << 20
+#: Time before a snapshot that nobody fetches is dropped from memory.
+KEEP_S = 10.0
+
+_LOG_SLOTS = 16384
+_PARTS_OF_FULL_LOG = 4
+
+#: The least pause after a trial.
+_TRIAL_INTERVAL_S = 1.0
+#: The least pause after a snapshot that failed because an object's state could not be pickled.
+SNAPSHOT_RETRY_S = 5.0
+#: The largest snapshot that a trial keeps, and the pause after a trial for each multiple of that size.
+_SMALL_BYTES = 1 << 20
+_PAUSE_S = 2.0
+
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict]
+
+
+class Snapshot(NamedTuple):
+    """The state with the effects of all slots below ``slot``, as bytes (``machine.snapshot``)."""
+
+    slot: int
+    data: ChunkedBytes
+
+
+def of_no_use(slot: int) -> SnapshotChunk:
+    """Return the answer of a replica that has nothing beyond this slot: the receiver has to ask another."""
+    return SnapshotChunk(slot, _ANY, 0, 0, b"")
+
+
+class SnapshotSource:
+    """The sending side: serves one replica's snapshots to others."""
+
+    def __init__(self) -> None:
+        self._held: Snapshot | None = None
+        #: Number of the held snapshot, unique in this process.
+        self._number = 0
+        self._pulled_at_s = 0.0
+        self._waiting: dict[Member, SnapshotPull] = {}
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a replica waits for a snapshot to be taken."""
+        return bool(self._waiting)
+
+    def pull(
+        self, receiver: Member, pull: SnapshotPull, first_slot: int, next_slot: int, now_s: float
+    ) -> SnapshotChunk | SnapshotComing:
+        """Return the requested chunk, or the notice that a snapshot has to be taken first.
+
+        This log goes from ``first_slot`` to ``next_slot``. A replica that is not ahead of the receiver says so at once.
+        """
+        if next_slot <= pull.above:
+            return of_no_use(next_slot)
+        held = self._held
+        if held is not None and held.slot >= max(first_slot, pull.above + 1) and pull.number in (_ANY, self._number):
+            self._pulled_at_s = now_s
+            return self._chunk(held, pull.offset)
+        self._waiting[receiver] = pull
+        return SnapshotComing(pull.above)
+
+    def made(self, snapshot: Snapshot, now_s: float) -> list[tuple[Member, SnapshotChunk]]:
+        """Hold a new snapshot; return its first chunk for every waiting replica."""
+        self._held = snapshot
+        self._number += 1
+        self._pulled_at_s = now_s
+        waiting, self._waiting = self._waiting, {}
+        return [(to, self._chunk(snapshot, 0)) for to, pull in waiting.items() if snapshot.slot > pull.above]
+
+    def none(self) -> list[tuple[Member, SnapshotChunk]]:
+        """Return the answer for every waiting replica when no snapshot can be taken: ask another."""
+        waiting, self._waiting = self._waiting, {}
+        return [(to, of_no_use(pull.above)) for to, pull in waiting.items()]
+
+    def drop(self) -> None:
+        """Drop the held snapshot, which must not be sent any more."""
+        self._held = None
+
+    def tick(self, now_s: float) -> None:
+        """Drop the held snapshot if nobody pulls it."""
+        if self._held is not None and now_s - self._pulled_at_s > KEEP_S:
+            self._held = None
+
+    def _chunk(self, held: Snapshot, offset: int) -> SnapshotChunk:
+        data = held.data.cut(offset, _CHUNK_BYTES)
+        return SnapshotChunk(held.slot, self._number, offset, len(held.data), data)
+
+
+class SnapshotSink:
+    """The receiving side: pulls a snapshot for a replica that is behind."""
+
+    def __init__(self, config: Config) -> None:
+        self._interval_s = config.retransmit_interval_s
+        self._source: Member | None = None
+        self._number = _ANY
+        self._received = ChunkedBytes()
+        #: The times when this source was first asked, last answered, and was last asked.
+        self._chosen_at_s = 0.0
+        self._heard_at_s = 0.0
+        self._asked_at_s = 0.0
+        self._patience_s = self._interval_s
+
+    def stop(self) -> None:
+        """Stop pulling: nothing is missing any more."""
+        if self._source is not None:
+            self._source = None
+            self._restart()
+
+    def tick(self, above: int, sources: tuple[Member, ...], now_s: float) -> list[tuple[Member, SnapshotPull]]:
+        """Return the next request: repeated, or to the next of ``sources``, which are in order, if one stays silent."""
+        if self._source not in sources or now_s - self._heard_at_s > max(
+            _PATIENCE * self._interval_s, self._patience_s
+        ):
+            if not sources:
+                return []
+            place = sources.index(self._source) + 1 if self._source in sources else 0
+            self._source = sources[place % len(sources)]
+            self._restart()
+            self._patience_s = self._interval_s
+            self._chosen_at_s = self._heard_at_s = now_s
+            return self._ask(above, now_s)
+        if now_s - self._asked_at_s < self._patience_s:
+            return []
+        self._patience_s *= 2
+        return self._ask(above, now_s)
+
+    def wait(self, source: Member, now_s: float) -> None:
+        """Be patient with a source that is taking a snapshot."""
+        if source == self._source and now_s - self._chosen_at_s < _LONG_PATIENCE * self._interval_s:
+            self._heard_at_s = now_s
+            self._patience_s = self._interval_s * _SLOWER
+
+    def receive(
+        self, source: Member, chunk: SnapshotChunk, above: int, now_s: float
+    ) -> tuple[Snapshot | None, list[tuple[Member, SnapshotPull]]]:
+        """Add a chunk; return the snapshot if it is complete, and the next requests."""
+        if source != self._source:
+            return None, []
+        if chunk.slot <= above:  # Another replica may be further.
+            self._heard_at_s = -math.inf
+            return None, []
+        if self._number == _ANY and chunk.offset == 0:
+            self._number = chunk.number
+        if chunk.number != self._number or chunk.offset != len(self._received):
+            if chunk.offset == 0 and chunk.number != self._number:  # The source has a new snapshot: start anew.
+                self._restart()
+                return None, self._ask(above, now_s)
+            return None, []
+        if not chunk.data or len(self._received) + len(chunk.data) > chunk.size_bytes:
+            return None, []  # More than was announced: ignore it.
+        took_s = min(now_s - self._heard_at_s, _PATIENCE * self._interval_s)  # It was requested when the last one came.
+        self._patience_s = max(self._interval_s, _SLOWER * took_s)
+        self._heard_at_s = now_s
+        self._received.write(chunk.data)
+        if len(self._received) < chunk.size_bytes:
+            return None, self._ask(above, now_s)
+        whole = Snapshot(chunk.slot, self._received)
+        self._restart()
+        return whole, []
+
+    def _ask(self, above: int, now_s: float) -> list[tuple[Member, SnapshotPull]]:
+        self._asked_at_s = now_s
+        return [] if self._source is None else [(self._source, SnapshotPull(above, self._number, len(self._received)))]
+
+    def _restart(self) -> None:
+        self._number = _ANY
+        self._received = ChunkedBytes()
+
+
+class SnapshotSchedule:
+    """Decides when a replica with storage writes a snapshot to its disk; the replica's role takes and writes it.
+
+    A snapshot is due:
+
+    - When the log has grown by the size of the last snapshot, and by ``snapshot_log_bytes`` at least, so that writing
+      snapshots never costs more than writing the log. Each slot counts for more than its value, so that ``_LOG_SLOTS``
+      of them are enough: each was a commit on the disks, and is proposed and executed again after a restart.
+    - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
+      never: a full log takes no more commands, and is kept until snapshots cover it.
+    - When an epoch has begun, since the disks must hold what happened before it until the next view change may come.
+    - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
+      start from such a disk alone.
+    - After a verdict, so that a restart does not run into its fault again.
+
+    The leader takes part only if fewer than two other replicas can do it: pickling delays everything else.
+    """
+
+    def __init__(self, config: Config) -> None:
+        #: The effects of every slot below this one are on disk.
+        self.durable_slot = 0
+        #: A snapshot is due until ``durable_slot`` has reached this one.
+        self.wanted_slot = 0
+        self._least_bytes = config.snapshot_log_bytes
+        self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
+        self._slot_bytes = config.snapshot_log_bytes // _LOG_SLOTS
+        self._last_bytes = 0
+        self._log_bytes = 0
+        self._value_bytes = 0
+        self._is_writing = False
+
+    def found(self, slot: int, size_bytes: int) -> None:
+        """Record that the disk holds a snapshot of this slot."""
+        self.durable_slot, self._last_bytes = slot, size_bytes
+
+    def logged(self, slots: int, size_bytes: int) -> None:
+        """Record that the log has grown by this many slots, with values of ``size_bytes`` in total."""
+        self._log_bytes += slots * self._slot_bytes + size_bytes
+        self._value_bytes += size_bytes
+
+    def is_due(self, replica: Replica) -> bool:
+        """Return whether this replica should take a snapshot now."""
+        truncation, view = replica.truncation, replica.view
+        if self._is_writing or truncation.applied_slot <= self.durable_slot:
+            return False
+        if replica.is_leader and truncation.present(view) >= COPIES:
+            return False
+        has_grown = self._log_bytes >= max(self._last_bytes, self._least_bytes)
+        fills_up = self._value_bytes >= self._most_bytes  # Measured like the limit of the log.
+        needed_slot = max(view.first_slot, replica.learner.first_slot, self.wanted_slot)
+        return has_grown or fills_up or self.durable_slot < needed_slot
+
+    def begin(self, slot: int, learner: Learner) -> bool:
+        """Return whether to write a snapshot of this slot, taken for whatever reason, and record that writing begins.
+
+        What the log has grown by since the snapshot was taken counts for the next one.
+        """
+        if self._is_writing or slot <= self.durable_slot:
+            return False
+        self._is_writing = True
+        self._log_bytes = self._value_bytes = 0
+        self.logged(*learner.grown_since(slot))
+        return True
+
+    def written(self, slot: int, size_bytes: int) -> None:
+        """Record that the snapshot which ``begin`` accepted is on disk."""
+        self._is_writing = False
+        self.found(slot, size_bytes)
+
+    def discarded(self) -> None:
+        """Record that the disk has no usable snapshot; the next one is due at once."""
+        self.durable_slot, self._last_bytes = 0, 0
+        self._log_bytes = self._least_bytes
+
+
+class Trials:
+    """A follower's regular trials whether its state can be in a snapshot.
+
+    A method may put something unpicklable into its object. If that showed only once a replica is lost, no other could
+    replace it. So followers try regularly, and the status shows the result. They keep the last snapshot that succeeded,
+    if it is small, and without storage also the log from there on: with both, a lost replica can be replaced all the
+    same, and loses nothing that the method did.
+    """
+
+    def __init__(self) -> None:
+        #: Known reason why the state cannot be in a snapshot, or empty.
+        self.failure = ""
+        #: The slot of the last trial. A leader does not try, and relies on what others have found later.
+        self.seen_slot = 0
+        #: The last snapshot that succeeded; None if there is none, or it is large.
+        self.kept: Snapshot | None = None
+        #: Without storage, the log must be kept from this slot on.
+        self.keep_from = 0
+        self._pause_s = _TRIAL_INTERVAL_S
+        self._not_before_s = 0.0
+
+    def is_due(self, replica: Replica, now_s: float) -> bool:
+        """Return whether to try now: there are new slots, or the last trial failed, and the pause is over."""
+        is_worth_it = bool(self.failure) or replica.truncation.applied_slot > self.seen_slot
+        return is_worth_it and not replica.is_leader and now_s >= self._not_before_s
+
+    def made(self, snapshot: Snapshot, now_s: float) -> None:
+        """Record a snapshot that was taken or restored successfully."""
+        is_small = len(snapshot.data) <= _SMALL_BYTES
+        self.failure = ""
+        self.kept = snapshot if is_small else None
+        self.keep_from = snapshot.slot if is_small else NEVER
+        self.seen_slot = snapshot.slot
+        self._pause_s = max(_TRIAL_INTERVAL_S, _PAUSE_S * len(snapshot.data) / _SMALL_BYTES)
+        self._not_before_s = now_s + self._pause_s
+
+    def discard(self) -> None:
+        """Drop the kept snapshot: the state is wrong, so the snapshot may be too."""
+        self.kept, self.keep_from = None, NEVER
+
+    def failed(self, failure: str, slot: int, now_s: float) -> None:
+        """Record that no snapshot of the state up to this slot could be taken."""
+        self.failure = failure
+        self.seen_slot = slot
+        self._not_before_s = now_s + max(SNAPSHOT_RETRY_S, self._pause_s)
+
+
+class StateKeeping:
+    """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparing digests.
+
+    A replica that has fallen behind every log, or that a majority has found to be wrong, restores another's snapshot.
+    In the first case its log continues from there; in the second it still has the log, and executes it again from
+    there. While its state is wrong it does not lead, does not send or save its state, and what it saved before is set
+    aside.
+
+    A replica also asks for a snapshot while its executor waits at a fault, which another may have survived; and when it
+    is **out of step**: it has executed calls that a verdict skips, or is not the source after a divergence (Rule R23).
+
+    It does no I/O: its messages go to the replica's outputs.
+    """
+
+    def __init__(self, replica: Replica, config: Config) -> None:
+        #: A snapshot that the executor has to restore before it executes any further slot.
+        self.install: ChunkedBytes | None = None
+        #: Whether saved snapshots must not be used any more, since they may be wrong too.
+        self.discard_saved = False
+        self.verdicts = Verdicts(replica, config)
+        self._config = config
+        #: While this replica is out of step: the first slot that a snapshot must have reached, and since when; else 0.
+        self._in_step_from = 0
+        self._out_of_step_at_s = 0.0
+        self._replica = replica
+        #: Tells whether snapshots can be taken at all.
+        self.trials = Trials()
+        self._trial_is_due = self._is_asked_to_try = False
+        replica.truncation.keep_from = self.trials.keep_from
+        self._source = SnapshotSource()
+        self._sink = SnapshotSink(config)
+        self._comparison = Comparison()
+        #: The replicas whose state is right, while this replica's is wrong; else empty.
+        self._right: tuple[Member, ...] = ()
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether a majority contradicts this replica's state, or it is out of step."""
+        return bool(self._right or self._in_step_from)
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether another replica waits for a snapshot of this one's state."""
+        return self._source.is_wanted and not self.is_wrong
+
+    @property
+    def wants_trial(self) -> bool:
+        """Whether to take a snapshot as a trial."""
+        return (self._trial_is_due or self._is_asked_to_try) and not self.is_wrong
+
+    def made(self, snapshot: Snapshot, now_s: float) -> None:
+        """Send a new snapshot of this replica's state to all that wait for one."""
+        if not self.is_wrong:
+            self._send_all(self._source.made(snapshot, now_s))
+            self.trials.made(snapshot, now_s)
+            self._tried()
+
+    def failed(self, failure: str, now_s: float) -> None:
+        """Record that no snapshot can be taken.
+
+        Waiting replicas get the last one that succeeded, if the log still continues from it.
+        """
+        self.trials.failed(failure, self._replica.truncation.applied_slot, now_s)
+        self._tried()
+        kept = self.trials.kept
+        if kept is not None and kept.slot >= self._replica.learner.first_slot:
+            self._send_all(self._source.made(kept, now_s))
+        else:
+            self._send_all(self._source.none())
+
+    def _tried(self) -> None:
+        self._trial_is_due = self._is_asked_to_try = False
+        self._replica.truncation.keep_from = self.trials.keep_from
+
+    def reached(self, report: DigestReport, now_s: float) -> None:
+        """Send the executor's digests to the leader, which compares it."""
+        if not self._in_step_from:
+            self.tell_leader(report, now_s)
+
+    def tell_leader(self, message: DigestReport | Verdict, now_s: float) -> None:
+        """Send a finding to the leader, if there is one."""
+        replica = self._replica
+        if replica.is_leader:
+            self.receive(replica.me, message, now_s)
+        elif replica.election.leader is not None:
+            self._send_all([(replica.election.leader, message)])
+
+    def obeyed(self, verdicts: Sequence[Verdict], next_slot: int, *, is_late: bool, now_s: float) -> None:
+        """Handle verdicts that were executed. ``is_late``: this replica had executed calls that one of them skips."""
+        self._comparison.begin_after(next_slot)
+        if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
+            self._in_step_from, self._out_of_step_at_s = next_slot, now_s
+            self._stand_aside(now_s)
+
+    def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
+        """Handle a message of another replica."""
+        if isinstance(message, SnapshotPull):
+            self._send_all([(source, self._answer(source, message, now_s))])
+        elif isinstance(message, SnapshotComing):
+            self._sink.wait(source, now_s)
+        elif isinstance(message, SnapshotChunk):
+            snapshot, asking = self._sink.receive(source, message, self._above(), now_s)
+            self._send_all(asking)
+            if snapshot is not None:
+                self.go_on_from(snapshot.data, now_s)
+        elif isinstance(message, DigestReport):
+            self._compare(source, message, now_s)
+        elif isinstance(message, Verdict) and source == self._replica.me:
+            self.verdicts.report(message)
+        elif isinstance(message, Verdict):  # A follower's snapshot has failed. The fault may be its node's.
+            self._is_asked_to_try = True
+        else:
+            self._obey(message, now_s)
+
+    def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
+        """Restore a snapshot, unless this replica's state is right and further."""
+        replica, header = self._replica, snapshot_header(snapshot)
+        view = following_view(header.extra) or replica.view
+        is_stuck = self.is_wrong or self._stopped_slot() is not None
+        if replica.install(view, header.next_slot, now_s) or (is_stuck and replica.again_from(header.next_slot)):
+            self.install = ChunkedBytes.of(snapshot)
+            self.trials.made(Snapshot(header.next_slot, self.install), now_s)
+            self._tried()
+            self._right, self._in_step_from = (), 0
+            self.verdicts.stopped_at(None, now_s)
+            replica.election.is_barred = False
+
+    def tick(self, now_s: float) -> None:
+        """Request missing chunks, and drop a snapshot that nobody pulls."""
+        replica = self._replica
+        self._source.tick(now_s)
+        self._trial_is_due = self.trials.is_due(replica, now_s)
+        self.verdicts.tick(now_s)
+        if replica.is_leader and self.verdicts.is_survived():
+            replica.abdicate(now_s)
+        if self._in_step_from and not self._right:
+            self._lead_if_alone(now_s)
+        has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s  # A verdict comes sooner.
+        if not (replica.is_behind or self.is_wrong or (has_waited and self._stopped_slot() is not None)):
+            self._sink.stop()
+            return
+        leader = replica.election.leader
+        among = tuple(peer for peer in replica.peers if not self._right or peer in self._right)
+        sources = tuple(sorted(among, key=lambda peer: (peer == leader, peer.index)))
+        self._send_all(self._sink.tick(self._above(), sources, now_s))
+
+    def _lead_if_alone(self, now_s: float) -> None:
+        """Let a replica that is out of step lead once no other has for a while. Its state is then the ensemble's."""
+        replica = self._replica
+        if replica.is_leader:
+            logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
+            self._in_step_from = 0
+            self.verdicts.report(Verdict((), "", "", source=replica.me))
+        elif replica.election.leader is not None:
+            self._out_of_step_at_s, replica.election.is_barred = now_s, True
+        elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:
+            replica.election.is_barred = False
+
+    def _stopped_slot(self) -> int | None:
+        """Return the slot that this follower cannot execute, if any."""
+        slot = self._replica.truncation.stopped_slot
+        return None if slot == NEVER or self._replica.is_leader else slot
+
+    def _answer(self, source: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
+        if self.is_wrong:
+            return of_no_use(pull.above)
+        log = self._replica.learner
+        next_slot = min(log.next_slot, self._replica.truncation.stopped_slot)
+        return self._source.pull(source, pull, log.first_slot, next_slot, now_s)
+
+    def _above(self) -> int:
+        """Return the slot that a useful snapshot must be beyond; any will do if this replica's state is wrong."""
+        if self.is_wrong:
+            return self._in_step_from - 1
+        stopped = self._stopped_slot()
+        return self._replica.learner.next_slot if stopped is None else stopped
+
+    def _compare(self, replica: Member, report: DigestReport, now_s: float) -> None:
+        if not self._replica.is_leader:
+            return
+        found = self._comparison.add(replica, report, self._replica.view)
+        if isinstance(found, Verdict):
+            self._comparison.begin_after(self._replica.leader.next_slot)
+            self.verdicts.report(replace(found, source=self._replica.me))
+            return
+        for to, order in found:
+            if to == self._replica.me:
+                self._obey(order, now_s)
+            else:
+                self._send_all([(to, order)])
+
+    def _obey(self, order: Reinstall, now_s: float) -> None:
+        self._right, self.discard_saved = order.sources, True
+        self._stand_aside(now_s)
+
+    def _stand_aside(self, now_s: float) -> None:
+        self._source.drop()
+        self.trials.discard()
+        self._replica.election.is_barred = True
+        if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
+            self._replica.abdicate(now_s)
+
+    def _send_all(self, messages: Sequence[tuple[Member, Any]]) -> None:
+        self._replica.outputs.send.extend(Send((to,), message) for to, message in messages)

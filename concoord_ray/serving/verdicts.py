@@ -1,0 +1,96 @@
+"""Decide when a leader proposes a verdict, and what it says of calls that may have been answered (Rules R21, R22)."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import NEVER
+from concoord_ray.paxos.messages import Ballot
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict, decode_outline, has_raised
+
+#: Heartbeats in which other replicas can report that they have survived a slot.
+_GRACE_HEARTBEATS = 3
+
+
+class Verdicts:
+    """The faults that one replica knows of, until they are in the log."""
+
+    def __init__(self, replica: Replica, config: Config) -> None:
+        #: The fault at which this replica's executor waits, and since when.
+        self.fault: Verdict | None = None
+        self.fault_at_s = 0.0
+        self._replica = replica
+        self._config = config
+        #: This replica's last leadership, as epoch and ballot, and when it began.
+        self._leadership: tuple[int, Ballot] | None = None
+        self._leads_since_s = math.inf
+        self._is_proposed = False
+        #: Faults that stop no executor, found by snapshots and by comparing states.
+        self._reported: list[Verdict] = []
+
+    def stopped_at(self, fault: Verdict | None, now_s: float) -> None:
+        """Record the fault at which the executor waits, None if it does not."""
+        if fault is not self.fault:
+            self.fault, self.fault_at_s, self._is_proposed = fault, now_s, False
+            self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
+
+    def report(self, fault: Verdict) -> None:
+        """Have a fault outside the log proposed. Only a leader does; the fault will be found again."""
+        if self._replica.is_leader and fault not in self._reported:
+            self._reported.append(fault)
+
+    def is_survived(self) -> bool:
+        """Return whether another replica has executed the slot at which this one waits."""
+        replica, fault = self._replica, self.fault
+        if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
+            return False
+        progress = replica.truncation.progress.items()
+        return any(each.applied_slot > fault.slot and peer.index in replica.view.replicas for peer, each in progress)
+
+    def tick(self, now_s: float) -> None:
+        """Notice a new leadership, which has to propose again what the last one may have lost."""
+        replica = self._replica
+        leadership = (replica.view.epoch, replica.leader.ballot) if replica.is_leader else None
+        if leadership != self._leadership:
+            self._leadership, self._leads_since_s, self._is_proposed = leadership, now_s, False
+            self._reported.clear()
+
+    def take_due(self, now_s: float) -> tuple[Verdict, ...]:
+        """Return the verdicts for the leader's next slot, each once."""
+        leader = self._replica.leader
+        if self._replica.learner.next_slot < leader.adopted_below:  # An earlier leader's verdict may be there.
+            return ()
+        due, self._reported = self._reported, []
+        if self.fault is not None and not self._is_proposed and self._has_waited(self.fault, now_s):
+            self._is_proposed = True
+            due.append(self.fault)
+        return tuple(map(self._complete, due))
+
+    def _answered_below(self) -> int:
+        return max(self._replica.leader.adopted_below, self._replica.truncation.applied_slot)
+
+    def _has_waited(self, fault: Verdict, now_s: float) -> bool:
+        """Return whether the other replicas have had the time to survive the slot, if that could save an object."""
+        is_new = fault.slot >= self._answered_below()
+        if fault.slot == OUTSIDE_LOG or (is_new and fault.is_missing_code and fault.entry != BEFORE_ENTRIES):
+            return True
+        if is_new and now_s - self.fault_at_s < _GRACE_HEARTBEATS * self._config.heartbeat_interval_s:
+            return False
+        return now_s - self._leads_since_s >= self._config.election_timeout_s
+
+    def _complete(self, fault: Verdict) -> Verdict:
+        replica, below = self._replica, self._answered_below()
+        if fault.slot == OUTSIDE_LOG:
+            return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
+        if fault.slot >= below:
+            return fault
+        later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
+        creates = fault.method.endswith(".__init__")  # No object would be left to say that the call was undone.
+        if creates and has_raised(fault, later):
+            return fault
+        has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
+        return replace(fault, answered_below=below, keeps_calls=has_run or creates or fault.is_missing_code)

@@ -1,0 +1,85 @@
+"""The deadlines of waiting calls and of alarms, in the order in which they come due."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from concoord_ray.runtime.context import Alarm, Waiter
+
+#: The heap is not cleaned while it has fewer timers than this.
+_SLACK = 64
+
+
+class _Deadline(NamedTuple):
+    deadline_ns: int
+    order: int
+    of: Waiter | Alarm
+
+    @property
+    def is_live(self) -> bool:
+        return self.of.deadline_ns == self.deadline_ns
+
+
+class Deadlines:
+    """The deadlines of parked calls and alarms, in ensemble time.
+
+    A timer is dead once the ``deadline_ns`` of its waiter or alarm has changed. Timers come due in the order of their
+    deadlines, equal ones in the order in which they were set. Dead timers are removed when they come up, and all at
+    once when the heap has doubled, which bounds memory by the live ones.
+    """
+
+    def __init__(self) -> None:
+        self._heap: list[_Deadline] = []
+        self._order = 0
+        #: Size of the heap at which dead timers are removed.
+        self._limit = _SLACK
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    @property
+    def n_set(self) -> int:
+        """How many deadlines were set in this process."""
+        return self._order
+
+    def live(self) -> list[Waiter | Alarm]:
+        """Return the waiters and alarms that have a deadline, in the order in which they come due."""
+        return [timer.of for timer in sorted(self._heap) if timer.is_live]
+
+    def reset(self, live: Iterable[Waiter | Alarm]) -> None:
+        """Replace all timers by the deadlines of these."""
+        self._heap = []
+        for each in live:
+            self.set(each)
+
+    def set(self, of: Waiter | Alarm) -> None:
+        """Add the deadline of a waiter or alarm, if it has one."""
+        if of.deadline_ns is None:
+            return
+        self._order += 1
+        heapq.heappush(self._heap, _Deadline(of.deadline_ns, self._order, of))
+        if len(self._heap) > self._limit:
+            self._heap = [timer for timer in self._heap if timer.is_live]
+            heapq.heapify(self._heap)
+            self._limit = _SLACK + 2 * len(self._heap)
+
+    def next_deadline_ns(self) -> int | None:
+        """Return the earliest deadline, None if there is none."""
+        while self._heap and not self._heap[0].is_live:
+            heapq.heappop(self._heap)
+        return self._heap[0].deadline_ns if self._heap else None
+
+    def is_alarm_next(self) -> bool:
+        """Return whether the earliest deadline is an alarm's."""
+        return self.next_deadline_ns() is not None and type(self._heap[0].of) is Alarm
+
+    def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
+        """Remove and return the waiter or alarm that is due first, None if none is. Its deadline is cleared."""
+        deadline_ns = self.next_deadline_ns()
+        if deadline_ns is None or deadline_ns > now_ns:
+            return None
+        due = heapq.heappop(self._heap).of
+        due.deadline_ns = None
+        return due

@@ -1,0 +1,504 @@
+"""The data of one group as bytes, without its code; and back.
+
+They are a series of pickles with one memo: (instances by id, guard queues by id, ties); then any number of
+(object, attributes) if the graph had to be written out of order; and last a dict of the deleted members' instances.
+Code is referred to as (code id, reference), where a reference is one of:
+
+- ``("class", version id, "module:Class", fields)``
+- ``("part", name)``: a function or the value of a variable; see ``library.Parts``
+- ``("globals", name)``: the globals of a function that a method has created
+"""
+
+from __future__ import annotations
+
+import copyreg
+import marshal
+import pickle
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property, partial
+from types import CodeType, FunctionType, MethodType
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+
+from concoord_ray.errors import StorageError
+from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.state import StatePickler, failure, is_too_deep, runs_to_restore
+from concoord_ray.pickling.values import Makers, Unpickler
+from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.marker import mark
+from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, entered
+from concoord_ray.runtime.guards import GuardQueue
+from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.limits import deep_stack
+from concoord_ray.runtime.methods import static
+from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_code
+from concoord_ray.store.groups import Group, Record
+
+Reference = tuple[Any, ...]
+#: References to code, by address.
+_Exports = dict[int, tuple[bytes, Reference]]
+_NEW: Any = vars(copyreg)["__newobj__"]
+
+
+class Loaded(NamedTuple):
+    """The data of a group."""
+
+    #: By id, also of deleted members.
+    instances: dict[int, Any]
+    #: By id, if calls wait in them.
+    guards: dict[int, GuardQueue]
+    ties: list[Any]
+
+
+class Reached(NamedTuple):
+    """The contents of data."""
+
+    objects: set[int]
+    #: The objects that have created the primitives.
+    owners: set[int]
+    #: The classes that are not in the group's code.
+    classes: list[type]
+
+
+def _supplied(what: str, *args: Any) -> Any:
+    raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {what}")
+
+
+def _bound(instance: Any, name: str) -> MethodType:
+    return MethodType(getattr(type(instance), name, partial(_removed, name)), instance)
+
+
+def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
+    raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
+
+
+class _Output:
+    """The file of a pickler that writes one group after another. Each chunk restarts the group's timeout."""
+
+    def __init__(self) -> None:
+        self.data = ChunkedBytes()
+        self.object_id = 0
+
+    def write(self, chunk: bytes) -> int:
+        mark(self.object_id, "__getstate__")
+        return self.data.write(chunk)
+
+
+class _Input(ChunkedReader):
+    """The file of an unpickler. Each chunk restarts the group's timeout."""
+
+    __slots__ = ("object_id",)
+    object_id: int
+
+    def read(self, size: int, /) -> bytes:
+        if size > 8:  # Not the first bytes of a frame.
+            mark(self.object_id, "__setstate__")
+        return super().read(size)
+
+
+class _DataPickler(StatePickler):
+    """Pickles the data of one group after another, with references for what is in ``exports``."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._output = _Output()
+        super().__init__(self._output)
+        self._writer = writer
+        self._runs_to_restore: dict[type, bool] = {}
+        self._by_name: dict[int, tuple[Any, Any]] = {}
+        #: The members and the ids of deleted ones, by the address of their instances.
+        self._members: dict[int, Record] = {}
+        self._deleted: dict[int, int] = {}
+        self.exports: _Exports = {}
+        #: Whether loading the last data runs user code.
+        self.restores_itself = False
+        #: The instances of members and deleted members in the last data, and the objects whose primitives are in them.
+        self.reached: dict[int, Any] = {}
+        self.owners: set[int] = set()
+        self.classes: list[type] = []
+
+    def write(self, group: Group, value: Any) -> ChunkedBytes:
+        """Pickle a value of a group."""
+        self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.members))
+        self._members = {address(record.instance): record for record in group.members.values()}
+        alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
+        self._deleted = {address(instance): object_id for object_id, instance in alive.items()}
+        self.restores_itself, self.reached, self.owners = False, {}, set()
+        try:
+            self.dump(value)
+            self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
+        finally:
+            self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
+            self._memories.clear()
+        return self._output.data
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind, at = type(obj), address(obj)
+        if at in self._by_name:
+            return self._by_name[at][1]
+        if at in self.exports:
+            return _supplied, ("code", *self._reference(at))
+        if obj is self._writer.effects:
+            return _supplied, ("effects",)
+        if kind is CodeType:
+            return _supplied, ("bytecode", self._writer.bytecode.get(at, obj.co_name), PYTHON, marshal.dumps(obj))
+        if kind is MethodType and type(obj.__func__) is FunctionType:
+            if static(type(obj.__self__).__mro__, obj.__name__)[1] is obj.__func__:
+                return _bound, (obj.__self__, obj.__name__)
+        elif issubclass(kind, (type, FunctionType)):
+            return self._reduce_function_or_class(obj)
+        elif issubclass(kind, Primitive):
+            self.owners.add(obj.object_id)
+        if kind not in self._runs_to_restore:
+            self._runs_to_restore[kind] = runs_to_restore(obj)
+        self.restores_itself |= self._runs_to_restore[kind]
+        reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
+        if at in self._deleted:
+            self.reached[self._deleted[at]] = obj
+        elif at in self._members:
+            self.reached[self._members[at].info.object_id] = obj
+            if reduced is NotImplemented and kind not in self.dispatch_table:
+                return _reduce_member(self._members[at])
+        return reduced
+
+    def _reference(self, at: int) -> tuple[bytes, Reference]:
+        code_id, (kind, name, *_) = self.exports[at]
+        if kind == "part":
+            self._writer.referred[code_id][name] = None
+        return self.exports[at]
+
+    def _reduce_function_or_class(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        if type(obj) is not FunctionType:
+            self.classes.append(obj)
+        if reduced is NotImplemented or len(reduced) == 2:
+            self._by_name[address(obj)] = obj, reduced
+        else:
+            self.restores_itself |= runs_to_restore(obj)
+        return reduced
+
+    def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
+        """See ``cloudpickle.Pickler``. A function that a method has created keeps sharing the method's globals."""
+        code, namespace, *rest = super()._function_getnewargs(function)
+        exported = self.exports.get(address(function.__globals__))
+        return code, namespace if exported is None else _Globals(*exported), *rest
+
+
+class _Globals(NamedTuple):
+    """Stands for exported globals."""
+
+    code_id: bytes
+    reference: Reference
+
+    def __reduce__(self) -> Any:
+        return _supplied, ("code", *self)
+
+
+def _reduce_member(record: Record) -> Any:
+    """Reduce a replicated object without naming its class, so that it alone can be given another."""
+    reduced = record.instance.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    make, args, *state = reduced
+    whose = record.info.object_id, record.code.id
+    if make is _NEW and args[0] is record.code.cls:
+        return _supplied, ("new", *whose, *args[1:]), *state
+    return (_supplied, ("call", *whose, *args), *state) if make is record.code.cls else reduced
+
+
+class _LinkingPickler(_DataPickler):
+    """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. Three times as slow."""
+
+    def persistent_id(self, obj: Any) -> Any:
+        return self._reference(address(obj)) if address(obj) in self.exports else None
+
+
+class _OutOfOrder(_LinkingPickler):
+    """Pickles all instances before their attributes, except for those that define how they are restored.
+
+    Pickle recurses, and sets an object's attributes after everything that they refer to. So a linked list of some
+    hundred entries exceeds Python's stack, and two keys with their own ``__hash__`` that are in each other's dicts are
+    hashed before they have attributes. Such a state is pickled in this way, several times more slowly: the attributes
+    follow as further pickles of (object, state). An instance with its own hash gets at once the
+    attributes that are hashable, as its hash may need them.
+    """
+
+    def __init__(self, writer: Writer) -> None:
+        super().__init__(writer)
+        self._later: deque[tuple[Any, Any]] = deque()
+
+    def dump(self, obj: Any) -> None:
+        super().dump(obj)
+        while self._later:
+            super().dump(self._later.popleft())
+
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        kind: Any = type(obj)
+        is_member = address(obj) in self._members
+        if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
+            return reduced
+        make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        if state is None:
+            return reduced
+        self._later.append((obj, state))
+        now = None if kind.__hash__ in (object.__hash__, None) else _hashable(state)
+        return make, args, now, *contents
+
+    def _can_wait(self, kind: Any) -> bool:
+        if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
+            return False
+        return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
+
+
+def _halves(state: Any) -> tuple[Any, Any]:
+    """Return the attributes and slots of a state, None for either if there are none."""
+    return state if isinstance(state, tuple) else (state, None)
+
+
+def _hashable(state: Any) -> Any:
+    attributes, slots = (
+        {name: value for name, value in (half or {}).items() if type(value).__hash__ is not None}
+        for half in _halves(state)
+    )
+    return attributes or None, slots
+
+
+def fill(obj: Any, state: Any) -> None:
+    """Set an object's state as pickle does."""
+    attributes, slots = _halves(state)
+    if attributes:
+        vars(obj).update(attributes)
+    for name, value in (slots or {}).items():
+        setattr(obj, name, value)
+
+
+class _StoredCodePickler(StatePickler):
+    """Pickles a ``Code``. Raises TypeError if it holds something of a group, of which it would restore a copy."""
+
+    def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
+        super().__init__(file)
+        self.restores_itself = False
+        self._is_of_group = is_of_group
+
+    def reducer_override(self, obj: Any) -> Any:
+        if self._is_of_group(obj):
+            raise state_in_code("a class attribute or global", obj)
+        if type(obj) not in self._ordinary:
+            self.restores_itself = self.restores_itself or runs_to_restore(obj)
+        return super().reducer_override(obj)
+
+
+class Writer:
+    """Writes loaded groups, and then their code. Nothing may execute meanwhile."""
+
+    def __init__(self, library: Library, effects: Effects) -> None:
+        self.effects = effects
+        #: The names of the parts that data refer to, by the id of their code.
+        self.referred: dict[bytes, dict[str, None]] = {}
+        #: The names of bytecode, by address.
+        self.bytecode: dict[int, str] = {}
+        self._reader = Reader(library, effects)
+        self._exports: dict[tuple[Code, ...], _Exports] = {}
+        self._with_collections: set[Code] = set()
+        self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
+
+    def write(self, group: Group, ties: Sequence[Any]) -> ChunkedBytes:
+        """Return a group's data. They are loaded once if that runs user code. Raises SnapshotFailed."""
+        try:
+            return self._write(group, _contents(group.members, ties))
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise failure(error, _instances(group)) from error
+
+    def reached_from(self, group: Group, roots: Iterable[int], ties: Sequence[Any]) -> Reached:
+        """Return what a snapshot of these members and ties would hold. Raises whatever pickling raises."""
+        pickler = _OutOfOrder(self)
+        self._pickle(pickler, group, _contents({each: group.members[each] for each in roots}, ties))
+        return Reached(set(pickler.reached), pickler.owners, pickler.classes)
+
+    def _write(self, group: Group, value: Any) -> ChunkedBytes:
+        self._exports_of(group.codes)
+        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._linking
+        data = None
+        try:
+            data = self._pickle(pickler, group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data)
+        except Exception as error:
+            if isinstance(error, MemoryError) or (data is None and not is_too_deep(error)):
+                raise
+            pickler = _OutOfOrder(self)
+            data = self._pickle(pickler, group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data)
+        return data
+
+    def _pickle(self, pickler: _DataPickler, group: Group, value: Any) -> ChunkedBytes:
+        mark(next(iter(group.members)), "__getstate__")
+        pickler.exports = self._exports_of(group.codes)
+        with deep_stack():
+            return pickler.write(group, value)
+
+    def _exports_of(self, codes: tuple[Code, ...]) -> _Exports:
+        if codes not in self._exports:
+            exports = self._exports[codes] = {}
+            for code in reversed(codes):
+                parts = self._reader.parts(code)
+                self.referred.setdefault(code.id, {})
+                if any(type(each) in (list, dict, set, bytearray) for each in parts.values.values()):
+                    self._with_collections.add(code)
+                self.bytecode.update((address(each), name) for name, each in parts.bytecode.items())
+                names = {address(each): name for name, each in code.all_names().items()}
+                references = [
+                    *((each, ("globals", name)) for name, each in parts.namespaces.items()),
+                    *((each, ("part", name)) for name, each in parts.shareable()),
+                    *(
+                        (each, ("class", id_, names.get(address(each), ""), fields_of(each)))
+                        for id_, each in code.classes.items()
+                    ),
+                ]
+                exports.update((address(each), (code.id, reference)) for each, reference in references)
+        return self._exports[codes]
+
+    def with_copies(self, code: Code, user: Group) -> StoredCode:
+        """Return what is needed to load the data written so far without this code. ``user`` is a group that has it."""
+        parts, stored = self._reader.parts(code), code.stored
+        changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
+        copies = dict(stored.copies)
+        pickler = _OutOfOrder(self)
+        pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
+        for name in (*changed, *self.referred[code.id]):
+            with deep_stack():
+                copies[name] = bytes(pickler.write(user, parts.values[name]))
+        return msgspec.structs.replace(stored, changed=changed, copies=copies)
+
+    def write_code(self, code: Code, user: Group, is_of_group: Callable[[Any], bool]) -> StoredCode:
+        """Return a code for a snapshot, after the data of all groups. Raises SnapshotFailed, which blames ``user``."""
+        if code.cls is None:
+            return code.stored
+        mark(next(iter(user.members)), "__getstate__")
+        pickled = ChunkedBytes()
+        pickler = _StoredCodePickler(pickled, is_of_group)
+        try:
+            with deep_stack():
+                pickler.dump((code.cls, list(code.classes.values())))
+            if pickler.restores_itself:
+                ClassTable({}).load(bytes(pickled))
+            return msgspec.structs.replace(self.with_copies(code, user), pickled=bytes(pickled))
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise failure(error, _instances(user)) from error
+
+
+def _contents(members: Mapping[int, Record], ties: Sequence[Any]) -> tuple[Any, ...]:
+    guards = {object_id: record.guards for object_id, record in members.items() if record.guards.queues()}
+    return {object_id: record.instance for object_id, record in members.items()}, guards, list(ties)
+
+
+def _instances(group: Group) -> list[tuple[Any, Any]]:
+    return [(record.info, record.instance) for record in group.members.values()]
+
+
+class _Loading(ReadOnlyEffects):
+    """The effects of code that runs while data are loaded, which each replica does at another time."""
+
+    @property
+    def wall_ns(self) -> int:
+        self._refuse("ask for the time")
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"__setstate__ cannot {what}: it runs outside the log")
+
+
+def loading(effects: Effects, object_id: int) -> entered:
+    """Return the context for loading an object's group. A primitive that is created in it belongs to the object."""
+    return entered(CallContext(_Loading(effects), 0, 0, "", object_id))
+
+
+class Reader:
+    """Loads the data of groups with the code that they were written with."""
+
+    def __init__(self, library: Library, effects: Effects) -> None:
+        self._library = library
+        self._effects = effects
+        self._parts: dict[Code, Parts] = {}
+        self._table = ClassTable(library.by_id)
+        self._object_id = 0
+
+    @cached_property
+    def _makers(self) -> Makers:
+        return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
+
+    def parts(self, code: Code) -> Parts:
+        """Return the parts of a loaded code."""
+        if code not in self._parts:
+            self._parts[code] = Parts(code.classes.values())
+        return self._parts[code]
+
+    def load_code(self, group: Group, code: Code) -> None:
+        """Load a code ahead of the groups that use it. ``group`` is one of them, and gets the blame for a crash."""
+        object_id = next(iter(group.members))
+        mark(object_id, "__setstate__")
+        with loading(self._effects, object_id):
+            self._library.load(code)
+
+    def load(self, group: Group, data: ChunkedBytes) -> Loaded:
+        """Load data of a group, which stays as it is. Raises whatever unpickling raises."""
+        if not len(data):
+            raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
+        self._object_id = next(iter(group.members))
+        mark(self._object_id, "__setstate__")
+        with loading(self._effects, self._object_id):
+            self._prepare(group)
+            (instances, guards, ties), deleted = self._unpickle(data)
+        return Loaded({**instances, **deleted}, guards, ties)
+
+    def _prepare(self, group: Group) -> None:
+        for code in group.codes:
+            if code.is_runnable:  # Another Python's code is missed only if the data refer to it.
+                self._library.load(code)
+
+    def _unpickle(self, data: ChunkedBytes) -> tuple[Any, dict[int, Any]]:
+        file = _Input(data, 0)
+        file.object_id = self._object_id
+        unpickler = self._unpickler(file, self._makers)
+        value = unpickler.load()
+        while type(following := unpickler.load()) is tuple:
+            fill(*following)
+        return value, following
+
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        return Unpickler(file, makers, self._resolve)
+
+    def _supply(self, what: str, *args: Any) -> Any:
+        if what == "effects":
+            return self._effects
+        if what == "code":
+            return self._resolve(*args)
+        if what == "bytecode":
+            name, python, marshalled = args
+            return marshal.loads(marshalled) if python == PYTHON else self._recompiled(name, python)
+        cls = self._class_of(*args[:2])
+        return cls.__new__(cls, *args[2:]) if what == "new" else cls(*args[2:])
+
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        raise OtherPython(f"the function {name}", python)
+
+    def _class_of(self, object_id: int, code_id: bytes) -> Any:
+        return self._library.load(self._library.codes[code_id]).cls
+
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        code, kind, name = self._library.codes[code_id], reference[0], reference[1]
+        if code.cls is None:
+            self._library.load(code)
+        if kind == "class":
+            return code.classes[name]
+        if kind == "globals":
+            return self.parts(code).namespaces[name]
+        values = self.parts(code).values
+        if name not in values:  # Other objects have changed the variable while this group was frozen.
+            values[name] = self._unpickle(ChunkedBytes.of(code.stored.copies[name]))[0]
+        return values[name]

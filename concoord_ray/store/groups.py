@@ -1,0 +1,239 @@
+"""Groups: objects that may share state, because one was passed to another. Each is stored, and fails, as a whole.
+
+A group's **ties** are the things in it that sessions and timers refer to: waiters, alarms, held primitives and grants.
+A **frozen** group has its ties set aside, so that nothing runs its code. While a group's data are not loaded, each of
+its ties is a ``Stub``.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import ObjectInfo, Outcome
+from concoord_ray.protocol.owners import Scope
+from concoord_ray.runtime.context import Alarm, Effects, Primitive
+from concoord_ray.runtime.guards import GuardQueue
+from concoord_ray.runtime.introspection import address
+from concoord_ray.store.code import Code
+from concoord_ray.store.deadlines import Deadlines
+from concoord_ray.store.sessions import Answer, RevocableGrant, Session
+
+#: Members that lose their last handle, or are deleted, before a group is searched for those that it has dropped.
+FIRST_SEARCH = 32
+
+
+class Stub(Primitive):
+    """Stands for the tie at ``index`` in a group's data, or for a tie of a group that is gone. It does nothing."""
+
+    detail = None
+
+    def __init__(self, object_id: int, index: int) -> None:
+        self.object_id = object_id
+        self.index = index
+        self.deadline_ns: int | None = None
+
+    @property
+    def primitive(self) -> Stub:
+        """As of a waiter, alarm or grant."""
+        return self
+
+
+def owner_of(tie: Any) -> int:
+    """Return the id of the object, perhaps a deleted one, that a tie belongs to."""
+    object_id: int = (tie.primitive if isinstance(tie, (Alarm, RevocableGrant)) else tie).object_id
+    return object_id
+
+
+class Frozen(msgspec.Struct):
+    """The answer of a frozen group to every use, and its ties."""
+
+    outcome: Outcome
+    payload: bytes
+    #: Waiters whose calls have that answer, and which are still in their queues.
+    waiters: list[Any] = []
+    #: (deadline, alarm)
+    alarms: list[tuple[int, Any]] = []
+    #: (scope, primitive)
+    holdings: list[tuple[Scope, Any]] = []
+    #: (session, seq, grant) of calls that had their answers.
+    grants: list[tuple[int, int, Any]] = []
+    #: Grants of the waiters' calls, to be given back.
+    void_grants: list[Any] = []
+
+    @property
+    def answer(self) -> Answer:
+        """The answer to every use."""
+        return Answer(self.outcome, self.payload)
+
+    def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
+        """Return a copy with each tie replaced."""
+        return Frozen(
+            self.outcome,
+            self.payload,
+            [replace(tie) for tie in self.waiters],
+            [(deadline_ns, replace(tie)) for deadline_ns, tie in self.alarms],
+            [(scope, replace(tie)) for scope, tie in self.holdings],
+            [(session, seq, replace(tie)) for session, seq, tie in self.grants],
+            [replace(tie) for tie in self.void_grants],
+        )
+
+
+class Deleted(NamedTuple):
+    """A deleted member. The others may still have its instance, or its primitives."""
+
+    info: ObjectInfo
+    #: Returns the instance, or None if nothing refers to it.
+    instance: Callable[[], Any]
+
+    @classmethod
+    def of(cls, info: ObjectInfo, instance: Any = None) -> Deleted:
+        """Return the record of an instance, which it keeps alive only if it must."""
+        return cls(info, weakref.ref(instance) if type(instance).__weakrefoffset__ else lambda: instance)
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """Objects that may share state: a command on one may change any. A group never splits."""
+
+    members: dict[int, Record] = field(default_factory=dict)
+    deleted: dict[int, Deleted] = field(default_factory=dict)
+    #: The code of the members and of the values that they were given, in order of arrival.
+    codes: tuple[Code, ...] = ()
+    #: The installed packages whose classes it uses.
+    installed: tuple[str, ...] = ()
+    #: The pickled data while they are not loaded; empty if there are none.
+    data: ChunkedBytes | None = None
+    frozen: Frozen | None = None
+    #: Counts down to the next search for members that nothing refers to.
+    until_search: int = FIRST_SEARCH
+    #: The members that the last search has not found.
+    unreached: tuple[int, ...] = ()
+
+    def has(self, tie: Any) -> bool:
+        """Return whether a tie is one of this group."""
+        object_id = owner_of(tie)
+        return object_id in self.members or object_id in self.deleted
+
+    def add_installed(self, packages: Iterable[str]) -> None:
+        """Record that the group uses classes of installed packages."""
+        self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
+
+    def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], ties: list[Any]) -> None:
+        """Take over loaded data."""
+        for object_id, record in self.members.items():
+            record.instance = instances[object_id]
+            record.guards = guards.get(object_id, record.guards)
+            record.guards.object_id = object_id
+        for object_id, each in self.deleted.items():
+            self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
+        if self.frozen is not None and self.data is not None:
+            self.frozen = self.frozen.replaced(lambda stub: ties[stub.index])
+        self.data = None
+
+
+@dataclass(slots=True, eq=False)
+class Record:
+    """One replicated object. ``instance`` is None while its group's data are not loaded."""
+
+    info: ObjectInfo
+    code: Code
+    group: Group
+    instance: Any = None
+    guards: GuardQueue = field(default_factory=GuardQueue)
+    #: (id, "module:Class") of the classes that it had before, or was given in upgrades.
+    history: tuple[tuple[bytes, str], ...] = ()
+
+    def __post_init__(self) -> None:
+        self.guards.object_id = self.info.object_id
+
+
+class Ties(NamedTuple):
+    """The parts of an executor that refer to ties."""
+
+    sessions: dict[int, Session]
+    timers: Deadlines
+    #: Grants of calls that have no answer yet.
+    grants: dict[tuple[int, int], list[RevocableGrant]]
+
+    def all(self) -> Iterator[Any]:
+        """Yield every tie, some more than once."""
+        for session in self.sessions.values():
+            yield from session.parked.values()
+            for held in session.holdings.values():
+                yield from held
+            for answer in session.answers.values():
+                yield from answer.grants
+        for grants in self.grants.values():
+            yield from grants
+        yield from self.timers.live()
+
+    def of(self, group: Group) -> list[Any]:
+        """Return the ties of a group, each once."""
+        found: list[Any] = []
+        if group.frozen is None:
+            found += filter(group.has, self.all())
+        else:
+            group.frozen.replaced(found.append)
+        return list({address(tie): tie for tie in found}.values())
+
+    def replace(self, replace: Callable[[Any], Any]) -> None:
+        """Replace each tie, in its place."""
+        for session in self.sessions.values():
+            session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
+            session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
+            for seq, answer in session.answers.items():
+                if answer.grants:
+                    session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
+        for grants in self.grants.values():
+            grants[:] = map(replace, grants)
+        self.timers.reset(map(replace, self.timers.live()))
+
+    def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
+        """Move a group's alarms, holdings and grants to ``frozen``. Its calls must not be parked any more."""
+        for alarm in filter(belongs, self.timers.live()):
+            frozen.alarms.append((alarm.deadline_ns or 0, alarm))
+        if frozen.alarms:
+            self.timers.reset([each for each in self.timers.live() if not belongs(each)])
+        for session in self.sessions.values():
+            for scope, held in list(session.holdings.items()):
+                for primitive in list(filter(belongs, held)):
+                    frozen.holdings.append((scope, primitive))
+                    del held[primitive]
+                if not held:
+                    del session.holdings[scope]
+            for seq, answer in session.answers.items():
+                if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
+                    frozen.grants += ((session.id, seq, grant) for grant in answer.grants)
+                    session.answers[seq] = answer._replace(grants=())
+
+    def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
+        """Undo ``set_aside``. Returns the holdings of scopes that have ended meanwhile."""
+        for deadline_ns, alarm in frozen.alarms:
+            alarm.deadline_ns = deadline_ns
+            self.timers.set(alarm)
+        for session_id, seq, grant in frozen.grants:
+            answers = self.sessions[session_id].answers if session_id in self.sessions else {}
+            if seq in answers:
+                answers[seq] = answers[seq]._replace(grants=(*answers[seq].grants, grant))
+        ended = []
+        for scope, primitive in frozen.holdings:
+            session = self.sessions.get(scope.session)
+            if session is None or scope.task in session.ended_tasks:
+                ended.append((scope, primitive))
+            else:
+                session.holdings.setdefault(scope, {})[primitive] = None
+        return ended
+
+
+class Host(Effects, Protocol):
+    """The executor, as its objects see it."""
+
+    @property
+    def ties(self) -> Ties:
+        """The parts that refer to ties."""

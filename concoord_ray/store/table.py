@@ -1,0 +1,642 @@
+"""The replicated objects: commands create, call and delete them here.
+
+Invariants:
+
+- an object's id is never used twice; its name is free again once it is deleted;
+- whatever a method does (raise, return what cannot be pickled, take arguments that cannot be decoded), the outcome is
+  an answer, the same on every replica, and the log moves on. What it changed before it raised stays changed, as with a
+  local object;
+- ``MemoryError`` is an answer only if the command asked for more than any machine has: if ordinary amounts are still
+  available. Else the fault is this process's, and the executor must stop, as it must if it lacks a library;
+- an object without a name lives while a process has a handle of it, or a member of its group refers to it;
+- an object that could not be in a snapshot is not created. What its methods add later is found by the next snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextvars import Context
+from operator import attrgetter
+from types import CoroutineType
+from typing import Any
+
+import msgspec
+
+from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
+from concoord_ray.pickling import values
+from concoord_ray.pickling.digest import in_turn
+from concoord_ray.pickling.exceptions import encode_exception
+from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.state import by_address, check, size_of
+from concoord_ray.pickling.versions import version_of
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import (
+    PLAIN,
+    PLAIN_TYPES,
+    Call,
+    Construct,
+    Create,
+    DescribeObject,
+    MethodFlag,
+    ObjectInfo,
+    Outcome,
+    Refusal,
+    Upgrade,
+    encode_message,
+    encode_plain,
+)
+from concoord_ray.protocol.marker import MARKER, mark
+from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered
+from concoord_ray.runtime.introspection import address, said
+from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
+from concoord_ray.store.code import Code, Library, StoredCode
+from concoord_ray.store.group_data import Reader, Writer
+from concoord_ray.store.groups import FIRST_SEARCH, Deleted, Group, Host, Record
+from concoord_ray.store.sessions import Answer, Session, new_answer
+from concoord_ray.store.upgrade import align, upgrade
+from concoord_ray.store.uses import shown, use
+
+#: Plain ints: each use of a flag's own operators takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+_TAKES_COMMAND = int(MethodFlag.TAKES_COMMAND)
+_PARKS = int(MethodFlag.PARKS)
+_IN_CALLER = int(MethodFlag.IN_CALLER)
+_GUARDED = int(MethodFlag.GUARDED)
+_GIVES_BACK = int(MethodFlag.GIVES_BACK)
+_PROPERTY = int(MethodFlag.PROPERTY)
+
+#: The most common answers.
+_NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(True))
+
+
+class _CommandRefused(Exception):
+    """Ends a command with an answer."""
+
+    def __init__(self, answer: Answer) -> None:
+        self.answer = answer
+
+
+#: Methods that proxies call to show an object. No handle has methods of these names.
+_SHOWN: dict[str, Callable[[Any], str]] = {"__repr__": repr, "__str__": str}
+
+
+class ObjectTable:
+    """Objects by id and by name, their groups, and their code."""
+
+    def __init__(self, ensemble: str, host: Host, library: Library | None = None) -> None:
+        self.library = library or Library()
+        #: The id of the next object.
+        self.next_id = 1
+        self._ensemble = ensemble
+        self._effects = host
+        #: Objects in which guarded calls wait.
+        self._waiting: dict[int, None] = {}
+        self._objects: dict[int, Record] = {}
+        #: The groups that list deleted objects, by the ids of these.
+        self._deleted: dict[int, Group] = {}
+        self._names: dict[str, int] = {}
+
+    def restore(self, records: Iterable[Record], next_id: int, waiting: Iterable[int]) -> None:
+        """Fill an empty table."""
+        self._objects = {record.info.object_id: record for record in sorted(records, key=attrgetter("info.object_id"))}
+        self._names = {each.info.name: object_id for object_id, each in self._objects.items() if each.info.name}
+        self._deleted = {object_id: group for group in self.groups() for object_id in group.deleted}
+        self.next_id, self._waiting = next_id, dict.fromkeys(waiting)
+
+    def __len__(self) -> int:
+        return len(self._objects)
+
+    def find(self, name: str) -> ObjectInfo | None:
+        """Return the object called ``name``, None if there is none."""
+        object_id = self._names.get(name)
+        return None if object_id is None else self._objects[object_id].info
+
+    def info(self, object_id: int) -> ObjectInfo | None:
+        """Return what handles know about an object, None if it does not exist."""
+        record = self._objects.get(object_id)
+        return None if record is None else record.info
+
+    def describe(self, command: DescribeObject, sessions: Iterable[Session]) -> bytes | Answer:
+        """Answer ``DescribeObject``."""
+        info = self.find(command.name)
+        if info is None:
+            return no_such(command.name)
+        record = self._objects[info.object_id]
+        used = use(sessions, info, command.limit)
+        if not _is_running(record.group):
+            return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
+        mark(info.object_id, f"{info.class_name}.__repr__")
+        others = by_address(other.instance for other in record.group.members.values())
+        size_bytes, fault = None, ""
+        try:
+            size_bytes = size_of(record.instance, others, MOST_BYTES)
+        except BaseException as error:  # Pickling runs user code, which may raise anything.
+            if is_out_of_memory(error):
+                raise
+            fault = f"{type(error).__name__}: {said(error)}"
+        report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault)
+        return encode_message(report)
+
+    def other_origin(self, name: str, origin: str) -> str:
+        """Return "module.Class" of the object called ``name``, or "" if its class may be a version of ``origin``.
+
+        A program's ``__main__`` module has its file's name in other processes, so ``__main__`` matches any module.
+        """
+        record = self._objects[self._names[name]]
+        for place in (record.code.stored.place, *(place for _, place in record.history if place)):
+            module, _, qualname = place.partition(":")
+            asked = origin.removesuffix(f".{qualname}")
+            if not origin or (asked != origin and (module == asked or "__main__" in (module, asked))):
+                return ""
+        return record.code.origin
+
+    def named(self) -> list[ObjectInfo]:
+        """Return every named object, in order of creation."""
+        return [self._objects[object_id].info for object_id in self._names.values()]
+
+    def every(self) -> list[ObjectInfo]:
+        """Return every object, in order of creation."""
+        return [record.info for record in self._objects.values()]
+
+    def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
+        """Return the objects that are loaded and not frozen; with a limit, those of them whose turn it is."""
+        records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
+        return [(record.info, record.instance) for record in records if _is_running(record.group)]
+
+    def class_name(self, object_id: int) -> str:
+        """Return the name of an object's class, empty if there is no such object."""
+        record = self._objects.get(object_id)
+        return "" if record is None else record.info.class_name
+
+    def create(self, context: CallContext, command: Create) -> Answer:
+        """Run a constructor. The object exists only if it did not raise."""
+        object_id = context.object_id = self.next_id
+        self.next_id += 1
+
+        def construct() -> ObjectInfo:
+            record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
+            given: list[int] = []
+            args, kwargs = self._kept_arguments(record, Call(object_id, "__init__", "", command.args), given)
+            record.instance = record.code.cls(*args, **kwargs)
+            check(record.instance, [self._objects[other].instance for other in given])
+            if command.about.python and record.code.users == 1:  # Older logs are replayed as they ran.
+                record.code.check_variables(record.instance)
+            return record.info
+
+        info = run(context, construct)
+        if type(info) is Answer:
+            self.delete(object_id)
+            return info
+        return value(info)
+
+    def reserve(self, command: Create) -> int:
+        """Add an object that has an id, a name and no data, and run no user code. The caller freezes it."""
+        object_id = self.next_id
+        self.next_id += 1
+        place = ":".join((command.origin or command.class_name).rsplit(".", 1))
+        record = self._add(object_id, command, Code(StoredCode(command.class_id, place)))
+        record.group.data = ChunkedBytes()
+        return object_id
+
+    def _add(self, object_id: int, command: Create, code: Code) -> Record:
+        group = Group()
+        code = self.add_code(group, code)
+        methods, about = code.interface_of(command.methods, command.about)
+        info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about)
+        record = self._objects[object_id] = group.members[object_id] = Record(info, code, group)
+        if command.name is not None:
+            self._names[command.name] = object_id
+        return record
+
+    def creation_again(self, command: Construct) -> Create | Answer:
+        """Return a command to create a nameless object of the same class, or why there is none."""
+        record = self._objects.get(command.object_id)
+        if record is None or not _is_running(record.group):
+            return _unusable(command.object_id, record)
+        info = record.info
+        creation = None, False, record.code.id, info.class_name, b"", info.methods, command.args, command.owner
+        return Create(*creation, about=info.about)
+
+    def replace_by_last(self, object_id: int) -> int:
+        """Put the object created last in the place of another, which keeps its id and name. Returns the id given up."""
+        record, last = self._objects[object_id], self._objects[self.next_id - 1]
+        if len(record.group.members) == 1 and len(last.group.members) == 1:  # Nothing is left of the stored classes.
+            self._set_codes(record.group, last.group.codes)
+        self._merge(record.group, last.group)
+        record.instance, last.instance = last.instance, record.instance
+        record.info = msgspec.structs.replace(record.info, given={})
+        self.delete(last.info.object_id)
+        return last.info.object_id
+
+    def delete(self, object_id: int) -> bool:
+        """Delete an object, and its code with the last group that uses it. Returns False if there is no such object."""
+        record = self._objects.pop(object_id, None)
+        if record is None:
+            return False
+        if record.info.name is not None:
+            del self._names[record.info.name]
+        self._waiting.pop(object_id, None)
+        group = record.group
+        del group.members[object_id]
+        if group.members:
+            group.deleted[object_id] = Deleted.of(record.info, record.instance)
+            self._deleted[object_id] = group
+        else:
+            self._dissolve(group)
+        return True
+
+    def upgrade(self, context: CallContext, record: Record, command: Upgrade) -> Answer | None:
+        """Give an object another class. Returns the error if that has failed, and changed nothing."""
+        host = self._effects
+        error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.ties))
+        if error is None:
+            record.guards.regroup(lambda call: _guard_of(record, call).sees_arguments)
+        return error
+
+    def call(self, context: CallContext, command: Call) -> Any:
+        """Call a method. Returns its bare result, or an ``Answer`` if it has none."""
+        record = self._objects.get(command.object_id)
+        if record is None or record.instance is None or record.group.frozen is not None:
+            return _unusable(command.object_id, record)
+        context.method = command.method
+        mark(command.object_id, f"{record.info.class_name}.{command.method}")
+        is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
+        return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
+
+    def result(self, object_id: int, result: Any) -> Answer:
+        """Return the result of an object's method as an answer; replicated objects in it become handles."""
+        if result is None or result is True:
+            return _TRUE if result else _NONE
+        record = None if type(result) in PLAIN_TYPES else self._objects.get(object_id)
+        return value(result) if record is None else value(result, self._reachable(record, ()))
+
+    def _reachable(self, record: Record, given: Iterable[int]) -> Callable[[], values.Objects]:
+        """Return a function for the objects that a method can return: those of its group, and ``given`` to a read."""
+
+        def reachable() -> values.Objects:
+            found: dict[int, tuple[str, Any]] = {}
+            for group in (record.group, *(self._objects[each].group for each in given)):
+                found.update((address(each.instance()), (self._ensemble, each.info)) for each in group.deleted.values())
+                found.update((address(each.instance), (self._ensemble, each.info)) for each in group.members.values())
+            return found
+
+        return reachable
+
+    def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
+        method = command.method
+        flags = record.info.methods.get(method)
+        if flags is None and method in _SHOWN:
+            return _SHOWN[method](record.instance)
+        if flags is None or flags & _IN_CALLER:
+            raise no_method(record.info, method)
+        if flags & _PROPERTY:  # Not getattr, which takes less of the stack once Python 3.11 has specialized its call.
+            return attrgetter(method)(record.instance)
+        positional: tuple[Any, ...] = ()
+        keywords: dict[str, Any] = {}
+        given: list[int] = []
+        if command.args:
+            context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
+            decode = self._arguments if flags & _READONLY else self._kept_arguments
+            positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
+        context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
+        bound = getattr(record.instance, method)
+        if flags & _TAKES_COMMAND:
+            positional = with_command(bound, positional, keywords, context)
+        result = bound(*positional, **keywords)
+        if type(result) is CoroutineType:
+            result = completed(result)
+        if method in OPERATORS:
+            return _sendable(record.instance, method, result)
+        return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
+
+    # Guards.
+
+    def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
+        given: list[int] = []
+        condition = record.guards.condition(command, sees_arguments=_guard_of(record, command).sees_arguments)
+        with self._reading(record):
+            must_wait = record.guards.waits(condition) or not self._guard_holds(record, command, given)
+        if not must_wait:
+            mark(command.object_id, f"{record.info.class_name}.{command.method}")
+            return run(context, self._invoke, (record, context, command))
+        self._link(record, given)  # A change of these may make the guard hold.
+        parked = record.guards.park(command, condition)
+        self._waiting[record.info.object_id] = None
+        return parked
+
+    def has_waiting(self) -> bool:
+        """Return whether guarded calls wait in any object."""
+        return len(self._waiting) > 0
+
+    def may_be_ready(self, object_id: int | None) -> list[int]:
+        """Return the objects whose guarded calls may be ready after a command on one object, or (None) on any."""
+        if object_id is None:
+            return list(self._waiting)
+        record = self._objects.get(object_id)
+        if record is None or len(record.group.members) == 1:
+            return [object_id] if object_id in self._waiting else []
+        return [each for each in self._waiting if each in record.group.members]
+
+    def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
+        """Run the next waiting call whose guard holds. Returns (waiter, method, result), or None if none is ready.
+
+        ``context_of`` unparks the call, and returns the context to run it in.
+        """
+        record = self._objects.get(object_id)
+        if record is None:
+            return None
+        with self._reading(record):
+            ready = Context().run(record.guards.take_ready, lambda call: self._guard_holds(record, call, []))
+        if len(record.guards) == 0:
+            self._waiting.pop(object_id, None)
+        if ready is None:
+            return None
+        context = context_of(ready.waiter)
+        mark(object_id, f"{record.info.class_name}.{ready.call.method}")
+        result = (
+            run(context, self._invoke, (record, context, ready.call)) if ready.error is None else raised(ready.error)
+        )
+        return ready.waiter, ready.call.method, result
+
+    def _reading(self, record: Record) -> entered:
+        """Return a context for evaluating guards: no primitive can change in it."""
+        return entered(CallContext(ReadOnlyEffects(self._effects), 0, 0, "", record.info.object_id))
+
+    def _guard_holds(self, record: Record, call: Call, given: list[int]) -> bool:
+        """Evaluate the guard of a call, and append the objects among the arguments that it sees to ``given``."""
+        mark(record.info.object_id, f"the guard of {record.info.class_name}.{call.method}")
+        guard = _guard_of(record, call)
+        if not guard.sees_arguments:
+            return guard.holds(record.instance, (), {})
+        args, kwargs = self._arguments(record, call, given)
+        return guard.holds(record.instance, args, kwargs)
+
+    # Arguments.
+
+    def _arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the arguments of a read or a guard, and append the ids of the objects among them to ``given``."""
+        plain = values.plain_arguments(call.args)
+        return plain or self._table(record).arguments(call.args, self._resolver(given), call.values)
+
+    def _kept_arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Do the same for a method that may keep its arguments: their objects and classes join its group."""
+        table = self._table(record)
+        arguments = table.arguments(call.args, self._resolver(given), call.values)
+        if given and self._link(record, given):  # The group has other classes now, and perhaps other instances.
+            return self._kept_arguments(record, call, [])
+        if table.received or table.imported:
+            self.add_classes(record.group, table.classes(), table.imported)
+        return arguments
+
+    def _table(self, record: Record) -> ClassTable:
+        names = [record.code.names, *(code.names for code in record.group.codes)]
+        return ClassTable(self.library.by_id, names, record.group.installed)
+
+    def _resolver(self, given: list[int]) -> Callable[[str, int], Any]:
+        """Return a function that resolves handles among arguments, and appends their ids to ``given``."""
+
+        def resolve(ensemble: str, object_id: int) -> Any:
+            instance = self.instance(ensemble, object_id)
+            given.append(object_id)
+            return instance
+
+        return resolve
+
+    # Groups.
+
+    def groups(self) -> list[Group]:
+        """Return all groups."""
+        return list(dict.fromkeys(record.group for record in self._objects.values()))
+
+    def record(self, object_id: int) -> Record | None:
+        """Return the record of an object, None if it does not exist."""
+        return self._objects.get(object_id)
+
+    def group(self, object_id: int) -> Group | None:
+        """Return the group of an object, or of a deleted one of which a group may have something."""
+        record = self._objects.get(object_id)
+        return self._deleted.get(object_id) if record is None else record.group
+
+    def group_of(self, object_id: int) -> tuple[int, ...]:
+        """Return the existing objects of that group, in order of creation; none if there is no such group."""
+        group = self.group(object_id)
+        return () if group is None else tuple(sorted(group.members))
+
+    def stored_classes(self, object_id: int) -> list[str]:
+        """Return "module:Class" of the classes that an object's group was given in arguments."""
+        group = self.group(object_id) or Group()
+        own = {record.code for record in group.members.values()}
+        return [place for code in group.codes if code not in own for place in code.names or (code.stored.place,)]
+
+    def stop_guards(self, group: Group) -> None:
+        """Evaluate no guards of a group any more, whose waiting calls were answered."""
+        for object_id in group.members:
+            self._waiting.pop(object_id, None)
+
+    def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
+        """Load a group's data, if they are not loaded, and return their ties. Raises whatever unpickling raises."""
+        if group.data is None:
+            return []
+        loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
+        group.install(*loaded)
+        if not all(code.is_runnable for code in group.codes):  # The data have not needed these.
+            self._set_codes(group, [code for code in group.codes if code.is_runnable])
+        return loaded.ties
+
+    def replace_group(self, new: Group) -> None:
+        """Put a group in the place of those that its members are in. Members that do not exist here are deleted."""
+        new.codes = tuple(map(self.library.adopt, new.codes))
+        for object_id in [each for each in new.members if each not in self._objects]:
+            new.deleted[object_id] = Deleted.of(new.members.pop(object_id).info)
+        for old in dict.fromkeys(self._objects[object_id].group for object_id in new.members):
+            self._dissolve(old)
+        for record in new.members.values():
+            record.code = self.library.codes[record.code.id]
+        self._objects.update(new.members)
+        self._deleted.update(dict.fromkeys(new.deleted, new))
+
+    def add_code(self, group: Group, code: Code) -> Code:
+        """Let a group use a code. Returns the library's own ``Code`` of that id."""
+        if all(each.id != code.id for each in group.codes):
+            group.codes += (self.library.retain(code),)
+            group.add_installed(code.stored.installed)
+        return self.library.codes[code.id]
+
+    def add_classes(self, group: Group, received: Iterable[type], installed: Iterable[str]) -> None:
+        """Record classes of which a group may store instances."""
+        for cls in received:
+            if all(version_of(cls).id not in code.classes for code in group.codes):
+                self.add_code(group, self.library.code_of(cls))
+        group.add_installed(installed)
+
+    def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+        """Return the members that no handle and no other member keeps, after one has lost its last handle or is gone.
+
+        A search costs as much as a snapshot of the group, so the next comes only when the group may have doubled. It
+        takes two in a row to give a member up: a result may be on its way to a caller with a handle of it.
+        """
+        if not any(map(is_kept, group.members)):
+            return list(group.members)
+        group.until_search -= 1
+        if group.until_search > 0 or not _is_running(group):
+            return []
+        unreached = run(context, self._search, (group, is_kept))
+        if type(unreached) is Answer:  # It cannot be pickled, which the next snapshot reports.
+            unreached = []
+        garbage = sorted(set(unreached).intersection(group.unreached))
+        group.unreached = tuple(unreached)
+        group.until_search = max(FIRST_SEARCH, len(group.members) - len(unreached))
+        return garbage
+
+    def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+        """Forget deleted members of which nothing is left, and return the members that no kept one refers to."""
+        writer, ties = Writer(self.library, self._effects), self._effects.ties.of(group)
+        if group.deleted:
+            left = writer.reached_from(group, group.members, ties)
+            for object_id in group.deleted.keys() - left.objects - left.owners:
+                del group.deleted[object_id], self._deleted[object_id]
+        reached = writer.reached_from(group, filter(is_kept, group.members), ties).objects
+        return [object_id for object_id in group.members if object_id not in reached]
+
+    def _link(self, record: Record, given: list[int]) -> bool:
+        """Merge the groups of objects into that of ``record``. Returns whether any was another."""
+        others = dict.fromkeys(self._objects[each].group for each in given)
+        others.pop(record.group, None)
+        for other in others:
+            for group, winner in ((other, record.group), (record.group, other)):
+                names = {place: cls for code in reversed(winner.codes) for place, cls in code.names.items()}
+                with MARKER.blaming(MARKER.position().object_id):
+                    align(group, names, self.library, self._effects, self._effects.ties)
+            self._merge(record.group, other)
+        return bool(others)
+
+    def _merge(self, group: Group, joining: Group) -> None:
+        """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
+        if group is joining:
+            return
+        if len(group.members) + len(group.deleted) < len(joining.members) + len(joining.deleted):
+            group, joining = joining, group
+        self._set_codes(group, (*group.codes, *joining.codes))
+        group.add_installed(joining.installed)
+        self._dissolve(joining)
+        for record in joining.members.values():
+            record.group = group
+        group.members.update(joining.members)
+        group.deleted.update(joining.deleted)
+        self._deleted.update(dict.fromkeys(joining.deleted, group))
+
+    def _set_codes(self, group: Group, codes: Iterable[Code]) -> None:
+        before, group.codes = group.codes, tuple(map(self.library.retain, dict.fromkeys(codes)))
+        for code in before:
+            self.library.release(code)
+
+    def _dissolve(self, group: Group) -> None:
+        self._set_codes(group, ())
+        for object_id in group.deleted:
+            self._deleted.pop(object_id, None)
+
+    # Flags and names of methods.
+
+    def is_readonly(self, object_id: int, method: str) -> bool:
+        """Return whether the method may run outside the log. Also true for a missing one, to report it as such."""
+        record = self._objects.get(object_id)
+        return record is None or bool(record.info.methods.get(method, _READONLY) & _READONLY)
+
+    def gives_back(self, command: Call) -> bool:
+        """Return whether the method gives back what its caller took."""
+        record = self._objects.get(command.object_id)
+        return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
+
+    def instance(self, ensemble: str, object_id: int) -> Any:
+        """Return the object that a handle among a call's arguments stands for."""
+        if ensemble != self._ensemble:
+            raise ValueError("A handle of another ensemble was given as an argument; objects share only within one.")
+        record = self._objects.get(object_id)
+        if record is None:
+            raise NoSuchObject(f"The handle given as an argument is of object {object_id}, which was deleted.")
+        if not _is_running(record.group):
+            raise _CommandRefused(_unusable(object_id, record))
+        return record.instance
+
+
+def _is_running(group: Group) -> bool:
+    return group.frozen is None and group.data is None
+
+
+def _unusable(object_id: int, record: Record | None) -> Answer:
+    """Return the answer to the use of an object that is deleted, frozen or not loaded."""
+    if record is None:
+        return no_such_id(object_id)
+    if record.group.frozen is not None:
+        return record.group.frozen.answer
+    return refuse(StorageError(f"This replica could not load the object with id {object_id}. Try again."))
+
+
+def no_such_id(object_id: int) -> Answer:
+    """Return the refusal for an id that no object has."""
+    return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
+
+
+def _sendable(instance: Any, operator: str, result: Any) -> Any:
+    """Return an operator's result in a form that can be sent: an iterator's items, None for the object itself."""
+    if result is instance:
+        return None
+    return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
+
+
+def _guard_of(record: Record, call: Call) -> Guard:
+    if not record.info.methods.get(call.method, 0) & _GUARDED:  # An upgrade has removed the guard, or the method.
+        return Guard(lambda _: True, (), (), {})
+    return guard_of(getattr(record.instance, call.method))
+
+
+def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ...] = ()) -> Any:
+    """Run user code in a context. An exception becomes an ``Answer``."""
+    try:
+        return context.run(code, arguments)
+    except BaseException as error:  # An exception is an answer too.
+        if is_out_of_memory(error):
+            raise
+        return raised(error)
+
+
+def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
+    """Return a result as an answer: a TypeError if it cannot be pickled. ``objects`` are as for ``codec.encode``."""
+    if type(result) in PLAIN_TYPES:
+        try:
+            return new_answer((PLAIN, encode_plain(result), ()))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
+    try:
+        return Answer(Outcome.VALUE, values.encode(result, objects=objects))
+    except BaseException as error:  # Pickling runs user code, which may raise anything.
+        if is_out_of_memory(error):
+            raise
+        if type(result) is CoroutineType:
+            result.close()  # Else Python warns that it was never awaited.
+            return raised(TypeError("the result is a coroutine: await it in the method"))
+        text = "the call was executed, and its changes stay, but its result cannot be pickled"
+        return raised(TypeError(f"{text}: {type(error).__name__}: {said(error)}"))
+
+
+def raised(error: BaseException) -> Answer:
+    """Return an exception as an answer. Raises MissingCode again: that depends on the replica, not on the log."""
+    if type(error) is values.MissingCode:
+        raise error
+    if type(error) is _CommandRefused:
+        return error.answer
+    if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
+        error = RuntimeError(f"a replicated method raised {type(error).__name__}({said(error)})")
+    return Answer(Outcome.RAISED, encode_exception(error))
+
+
+def no_such(name: str) -> Answer:
+    """Return the refusal for a name that no object has."""
+    return refuse(NoSuchObject(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
+
+
+def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
+    """Return a refusal by the ensemble itself as an answer."""
+    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))

@@ -1,0 +1,295 @@
+"""Change the code of a group: write its data, load them with the new classes, migrate, and swap.
+
+Nothing of the group changes before the swap, which runs no user code. So a failed upgrade has no effect.
+
+The upgraded object gets its new class, whatever that is called. Other members keep theirs. Every other instance in the
+group gets the new class of its name, if there is one, and old code that stays is linked to the new classes.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Collection, Sequence
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NoReturn
+
+import msgspec
+
+from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.fields import Converting, defaults_of, has_fixed_places, with_defaults
+from concoord_ray.pickling.resolving import ClassTable, package_of
+from concoord_ray.pickling.state import StatePickler, check
+from concoord_ray.pickling.values import Finder, Makers
+from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.marker import mark
+from concoord_ray.runtime.context import CallContext, Effects, ReadOnlyEffects
+from concoord_ray.runtime.introspection import address
+from concoord_ray.store.code import LOCAL, Code, Library
+from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer
+from concoord_ray.store.groups import Group, Record, Ties
+
+#: A budget with which a digest samples nothing.
+_ALL_NODES = 1 << 40
+
+
+def is_known(record: Record, command: Upgrade) -> bool:
+    """Return whether an object has, or has had, every version that an upgrade brings."""
+    known = {record.info.about.class_id, *(class_id for class_id, _ in record.history)}
+    return not command.force and known.issuperset((command.about.class_id, *command.classes))
+
+
+def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects, ties: Ties) -> None:
+    """Give an object a new class. Raises whatever user code raises; nothing has changed then."""
+    about, object_id = record.info.about, record.info.object_id
+    is_same = command.about.class_id == about.class_id
+    is_recompiled = bool(about.source) and about.source == command.about.source and about.python != command.about.python
+    migrates = command.force or not (is_known(record, command) or is_recompiled)
+    codes: list[Code] = []
+    mark(object_id, "__setstate__")
+    try:
+        for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
+            codes.append(library.retain(library.code_for(code_id, pickled)))  # Each may use the ones before.
+        names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
+        rebuild = Rebuild(record.group, library, effects, ties, names)
+        loaded = rebuild.load_upgraded(record, codes, migrates=migrates and bool(command.migrate))
+        instance = loaded.instances[object_id]
+        if command.migrate and migrates:
+            mark(object_id, "migrate")
+            CallContext(_Migrating(effects), 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
+        mark(object_id, "__getstate__")
+        check(instance, loaded.instances.values())
+        history = [(about.class_id, record.code.stored.place), *((class_id, "") for class_id in command.classes)]
+        rebuild.swap(loaded)
+    finally:
+        for code in codes:
+            library.release(code)
+    record.history = tuple(dict.fromkeys((*record.history, *history)))
+    methods, about = record.code.interface_of(command.methods, command.about)
+    version = record.info.version + (migrates or not (is_same or is_recompiled))
+    record.info = msgspec.structs.replace(
+        record.info, class_name=command.class_name, methods=methods, about=about, version=version
+    )
+
+
+def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, ties: Ties) -> None:
+    """Give a group that is about to join another that one's version of the classes whose instances it only stores."""
+    stored = {place: cls for code in group.codes for place, cls in code.names.items() if place in names}
+    changes = {place: names[place] for place, cls in stored.items() if cls is not names[place]}
+    changes = {place: cls for place, cls in changes.items() if fields_of(cls) == fields_of(stored[place])}
+    changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
+    for record in group.members.values() if changes else ():
+        changes = {place: cls for place, cls in changes.items() if not record.code.uses(place)}
+    if changes:
+        rebuild = Rebuild(group, library, effects, ties, changes)
+        rebuild.swap(rebuild.load_again())
+
+
+class _Migrating(ReadOnlyEffects):
+    """The effects of ``migrate``, which may change nothing but its copy of the group."""
+
+    def random(self) -> random.Random:
+        return self._effects.random()
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"migrate cannot {what}, since that could not be undone: call a method after the upgrade")
+
+
+class _NeedsDefaults(Exception):
+    """A class has new fields whose defaults are no class attributes, so the slower unpickler has to set them."""
+
+
+class Rebuild(Reader):
+    """Loads a copy of a group with other classes, and puts it in the group's place."""
+
+    def __init__(self, group: Group, library: Library, effects: Effects, ties: Ties, names: dict[str, Any]) -> None:
+        """``names`` are the new classes, by "module:Class"."""
+        super().__init__(library, effects)
+        self._group = group
+        self._ties = ties
+        self._names = dict(names)
+        self._by_id = dict(library.by_id)
+        self._table = ClassTable(self._by_id, [self._names], replaces=True)
+        #: The code that the group will have, and that of each member.
+        self._codes: list[Code] = []
+        self._code_of: dict[int, Code] = {}
+        #: The id of the code that is replaced.
+        self._replaced = b""
+        self._migrates = self._fills_defaults = False
+        self._resolved: dict[tuple[bytes, Reference], Any] = {}
+        self._stored = {code.id: code.stored for code in group.codes}
+        self._old_ties: list[Any] = []
+        self._object_id = next(iter(group.members))
+
+    def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
+        """Load the group with new codes, of which the first is for ``record``."""
+        self._codes += codes
+        self._code_of[record.info.object_id] = codes[0]
+        self._replaced, self._migrates = record.code.id, migrates
+        return self.load_again()
+
+    def load_again(self) -> Loaded:
+        """Load a copy of the group."""
+        group, data = self._group, self._group.data
+        if data is None:
+            writer = Writer(self._library, self._effects)
+            self._old_ties = self._ties.of(group)
+            data = writer.write(group, self._old_ties)
+            self._stored = {code.id: writer.with_copies(code, group) for code in group.codes}
+        try:
+            loaded = self.load(group, data)
+        except _NeedsDefaults:
+            self._fills_defaults = True
+            loaded = self.load(group, data)
+        for object_id, code in self._code_of.items():
+            instance = loaded.instances[object_id]
+            if code.id != group.members[object_id].code.id and instance is not None and type(instance) is not code.cls:
+                object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
+        return loaded
+
+    def receive(self, pickled: bytes) -> Callable[[Any], Any]:
+        """Unpickle a function that gets the copy. It may store instances of the classes that it uses."""
+        table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+        function: Callable[[Any], Any] = table.load(pickled)
+        for cls in table.classes():
+            self._use(cls)
+        return function
+
+    def swap(self, loaded: Loaded) -> None:
+        """Put the copy in the group's place."""
+        group, library = self._group, self._library
+        for cls in self._table.replacements:
+            self._use(cls)
+        before, group.codes = group.codes, tuple(map(library.retain, self._codes))
+        for code in before:
+            library.release(code)
+        for object_id, record in group.members.items():
+            record.code = library.codes[self._code_of[object_id].id]
+        group.add_installed(package for code in group.codes for package in code.stored.installed)
+        if group.data is None:
+            new = {address(old): tie for old, tie in zip(self._old_ties, loaded.ties, strict=True)}
+            if group.frozen is not None:
+                group.frozen = group.frozen.replaced(lambda tie: new[address(tie)])
+            elif new:
+                self._ties.replace(lambda tie: new.get(address(tie), tie))
+        group.install(*loaded)
+
+    def _prepare(self, group: Group) -> None:
+        """Find the code of the other members, and carry over the variables that the replaced code has changed."""
+        kept: dict[Code, Code] = {}
+        for object_id, record in group.members.items():
+            if object_id not in self._code_of:
+                if record.code not in kept:
+                    kept[record.code] = self._keep(record.code)
+                self._code_of[object_id] = kept[record.code]
+        if self._replaced and self._codes[0].users == 1:  # Else the new code has variables of its own by now.
+            parts = self.parts(self._codes[0])
+            for name in self._stored[self._replaced].changed:
+                if name in parts.variables and not _are_equal(self._copy(self._replaced, name), parts.values[name]):
+                    parts.assign(name, self._copy(self._replaced, name))
+
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        if self._fills_defaults:
+            return Converting(file, Finder(makers, self._resolve), with_defaults)
+        return super()._unpickler(file, makers)
+
+    def _keep(self, code: Code) -> Code:
+        """Return the code of a member that is not upgraded."""
+        place = code.stored.place
+        if not code.is_runnable and place in self._names:
+            code = self._library.code_of(self._names[place])
+        elif self._library.load(code).classes:
+            code = self._library.code_of(self._linked(code.cls))
+        self._names.update({**code.names, **self._names})
+        return self._add(code)
+
+    def _linked(self, cls: Any) -> Any:
+        """Return an old class, or a copy of it that uses the new classes."""
+        pickled, version = ChunkedBytes(), sent_version(cls)
+        StatePickler(pickled).dump(cls)
+        others = {name: each for name, each in self._names.items() if version is None or name != version.place}
+        table = ClassTable(self._by_id, [others], replaces=True)
+        linked = table.load(bytes(pickled))
+        self._by_id.update(table.received)
+        return linked
+
+    def _add(self, code: Code) -> Code:
+        if all(each.id != code.id for each in self._codes):
+            self._codes.append(code)
+        return code
+
+    def _use(self, cls: Any) -> Any:
+        version = sent_version(cls)
+        if version is not None and all(version.id not in code.classes for code in self._codes):
+            self._add(self._library.code_of(cls))
+        return cls
+
+    def _class_of(self, object_id: int, code_id: bytes) -> Any:
+        return (self._code_of.get(object_id) or self._keep(self._library.codes[code_id])).cls
+
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        key = code_id, reference
+        if key not in self._resolved:
+            kind, *rest = reference
+            find: Any = {"class": self._class, "part": self._part, "globals": self._globals}[kind]
+            self._resolved[key] = find(code_id, *rest)
+        return self._resolved[key]
+
+    def _class(self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...]) -> Any:
+        code = self._library.codes[code_id]
+        if name in self._names and (code_id == self._replaced or not name.startswith(LOCAL) or not code.is_runnable):
+            _check_fields(name, fields, self._names[name])
+            cls = self._names[name]
+            added = defaults_of(cls).keys() - fields if hasattr(cls, "__dataclass_fields__") else ()
+            if not self._fills_defaults and any(has_fixed_places(cls) or not hasattr(cls, each) for each in added):
+                raise _NeedsDefaults
+            return self._use(cls)
+        if not code.is_runnable:
+            raise OtherPython(name or code.origin, code.stored.python or (), name)
+        return self._use(self._linked(self._library.load(code).classes[class_id]))
+
+    def _part(self, code_id: bytes, name: str) -> Any:
+        """Return the new code's function of a name, or its variable if that has the same value; else the old one."""
+        for code in self._codes:
+            values = self.parts(code).values
+            # A failed migration must leave no trace in a collection that other objects share.
+            if name in values and not (self._migrates and isinstance(values[name], Collection)):
+                is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
+                if is_code or _are_equal(self._copy(code_id, name), values[name]):
+                    return values[name]
+        return self._copy(code_id, name)
+
+    def _copy(self, code_id: bytes, name: str) -> Any:
+        key = code_id, ("copy", name)
+        if key not in self._resolved:
+            self._resolved[key] = self._unpickle(ChunkedBytes.of(self._stored[code_id].copies[name]))[0]
+        return self._resolved[key]
+
+    def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
+        """Return new globals for old functions, which fill them, and must not change those of the new code."""
+        return {"__name__": name.partition(":")[0]}
+
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        for code in self._codes:
+            if name in self.parts(code).bytecode:
+                return self.parts(code).bytecode[name]
+        return super()._recompiled(name, python)
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    return digest(one, budget=_ALL_NODES, seed=0) == digest(other, budget=_ALL_NODES, seed=0)
+
+
+def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
+    """Raise TypeError if values would land in the wrong fields of a new class, or different keys would become one."""
+    new = fields_of(cls)
+    if not old or new == old:
+        return
+    is_positional = issubclass(cls, tuple) or (has_fixed_places(cls) and hasattr(cls, "__setstate__"))
+    is_key = cls.__hash__ not in (None, object.__hash__)
+    if (is_positional and new[: len(old)] != old) or (is_key and not set(old) <= set(new)):
+        raise TypeError(
+            f"{name} had the fields ({', '.join(old)}) and now has ({', '.join(new)}), so stored values would be mixed "
+            f"up. Only add fields, at the end; or give the new class another name, and convert the values in migrate."
+        )

@@ -1,0 +1,277 @@
+"""``recover`` begins an ensemble again from what is left, also when it is interrupted, or others interfere."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from concoord_ray.api import ensemble, recovery
+from concoord_ray.cluster import records
+from concoord_ray.cluster.members import EnsembleStatus
+from concoord_ray.cluster.records import Plan, Rescued, Run
+from concoord_ray.config import Config
+from concoord_ray.disk.files import read_file, write_file
+from concoord_ray.errors import CallTimeout, ConfigurationError
+from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.snapshots import header
+from tests.api.lifecycle.conftest import Cluster, Elsewhere, Stop, state
+
+OLD = "e" * 32
+
+
+class Died(BaseException):
+    """The process has died."""
+
+
+def die() -> None:
+    raise Died
+
+
+def fail() -> None:
+    raise ConfigurationError("No room")
+
+
+@pytest.fixture
+def lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
+    """A cluster whose ensemble has lost its majority; two replicas have its state."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    plan = Plan("here", OLD, b"s" * 32, Config())
+    assert records.propose(Run(plan), records.find_holder("here"))
+    ensemble.init("here")
+    cluster.replicas.update({(OLD, 0): 480, (OLD, 1): 500})
+    return cluster
+
+
+def holder() -> Plan:
+    plan = records.find_plan("here")
+    assert plan is not None
+    return plan
+
+
+def begins_at(cluster: Cluster) -> int:
+    """Return the first slot of the ensemble that holds the name, by its view and its replicas' initial state."""
+    view = records.find_view(holder())
+    assert view is not None
+    assert header(cluster.seeds[holder().ensemble]).next_slot == view.first_slot
+    return view.first_slot
+
+
+def recover_and_die(cluster: Cluster, point: str) -> None:
+    """Recover the ensemble in a process that dies at this point."""
+    cluster.at(point, die)
+    with pytest.raises(Died):
+        recovery.recover("here")
+
+
+def kept() -> Rescued:
+    """Return the place of the state that an unfinished recovery has kept."""
+    rescued = holder().rescued
+    assert rescued is not None
+    return rescued
+
+
+def test_recover_begins_at_the_slot_of_the_most_advanced_replica(lost: Cluster, tmp_path: Path) -> None:
+    new = recovery.recover("here")
+    assert new.id == holder().ensemble != OLD
+    assert begins_at(lost) == 500
+    assert lost.runs_of("here") == {holder().run_id}
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_init_waits_for_the_end_of_a_recovery(lost: Cluster) -> None:
+    seeding = Stop()
+    lost.at("seed", seeding)
+    recovering = Elsewhere(lambda: recovery.recover("here"))
+    seeding.wait()
+    with pytest.raises(ConfigurationError, match=r"recovery.*not finished.*concoord\.recover\('here'\)"):
+        ensemble.init("here", timeout_s=0.0)
+    waiting = Elsewhere(lambda: ensemble.init("here"))
+    seeding.go_on()
+    recovering.join()
+    waiting.join()
+    assert begins_at(lost) == 500
+
+
+def test_init_begins_no_other_ensemble_during_a_recovery(lost: Cluster) -> None:
+    """Even if it has waited for the end of the old one."""
+    leaving = Stop()
+    lost.at("leave", leaving)
+    recovering = Elsewhere(lambda: recovery.recover("here"))
+    leaving.wait()
+    waiting = Elsewhere(lambda: ensemble.init("here"))
+    leaving.go_on()
+    recovering.join()
+    waiting.join()
+    assert begins_at(lost) == 500
+
+
+@pytest.mark.parametrize("point", ["leave", "start", "started", "seed", "seeded"])
+def test_an_interrupted_recovery_can_be_repeated(lost: Cluster, point: str, tmp_path: Path) -> None:
+    recover_and_die(lost, point)
+    with pytest.raises(ConfigurationError):
+        ensemble.init("here", timeout_s=0.0)
+    recovery.recover("here")
+    assert begins_at(lost) == 500
+    assert lost.runs_of("here") == {holder().run_id}
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_failed_recovery_says_where_the_state_is_kept(lost: Cluster) -> None:
+    lost.at("seed", fail)
+    with pytest.raises(ConfigurationError, match=r"No room.*is kept in (\S+) on .*concoord\.recover") as raised:
+        recovery.recover("here")
+    rescued = kept()
+    assert str(rescued) in str(raised.value)
+    assert header(read_file(Path(rescued.path))[1]).next_slot == 500
+    with pytest.raises(ConfigurationError, match=rescued.path):
+        ensemble.init("here", timeout_s=0.0)
+
+
+def test_init_says_where_an_interrupted_recovery_keeps_the_state(lost: Cluster) -> None:
+    """It does not advise a shutdown of the half-stopped ensemble, which would lose the state."""
+    recover_and_die(lost, "leave")
+    rescued = kept()
+    with pytest.raises(ConfigurationError, match=rf"{rescued.path}.*concoord\.recover\('here'\)"):
+        ensemble.init("here", timeout_s=0.0)
+
+
+def test_an_interrupted_recovery_of_a_healthy_ensemble_can_be_repeated(
+    lost: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recover_and_die(lost, "leave")
+    monkeypatch.setattr(EnsembleStatus, "is_healthy", property(lambda _: True))
+    recovery.recover("here")
+    assert begins_at(lost) == 500
+    with pytest.raises(ConfigurationError, match="nothing to recover"):
+        recovery.recover("here")
+
+
+def test_an_interrupted_recovery_after_a_shutdown_can_be_repeated(
+    lost: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost.at("leave", die)
+    with pytest.raises(Died):
+        ensemble.shutdown("here")
+    with monkeypatch.context() as patched:
+        patched.setattr(records, "erase", lambda *_: die())
+        with pytest.raises(Died):
+            recovery.recover("here")
+    recovery.recover("here")
+    assert begins_at(lost) == 500
+
+
+def test_shutdown_after_an_interrupted_recovery_logs_the_kept_file(
+    lost: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    recover_and_die(lost, "leave")
+    rescued = kept()
+    caplog.clear()
+    ensemble.shutdown("here")
+    assert rescued.path in caplog.text
+    recovery.recover("here", source=rescued.path)
+    assert begins_at(lost) == 500
+
+
+def test_the_state_is_kept_in_the_storage_directory_if_there_is_one(cluster: Cluster, tmp_path: Path) -> None:
+    plan = Plan("here", OLD, b"s" * 32, Config(storage=str(tmp_path)))
+    rescued = recovery._rescue(plan, state(OLD, 7))
+    assert Path(rescued.path).is_relative_to(tmp_path / "here")
+    assert Path(rescued.path).parent.stat().st_mode & 0o777 == 0o700
+    recovery._discard(rescued)
+    assert list((tmp_path / "here").iterdir()) == []
+
+
+def test_recover_names_the_machine_that_has_the_kept_state(lost: Cluster) -> None:
+    recover_and_die(lost, "seed")
+    rescued = kept()
+    Path(rescued.path).unlink()
+    with pytest.raises(ConfigurationError, match=rf"{rescued.path} on \S+, which is not on this machine.*source="):
+        recovery.recover("here")
+
+
+def test_the_later_of_two_recoveries_wins(lost: Cluster) -> None:
+    seeding = Stop()
+    lost.at("seed", seeding)
+    first = Elsewhere(lambda: recovery.recover("here"))
+    seeding.wait()
+    second = recovery.recover("here")
+    seeding.go_on()
+    with pytest.raises(ConfigurationError, match="was stopped while it was starting"):
+        first.join()
+    assert holder().ensemble == second.id
+    assert begins_at(lost) == 500
+    assert lost.runs_of("here") == {holder().run_id}
+
+
+def test_an_interrupted_recovery_from_a_backup_can_be_repeated(lost: Cluster, tmp_path: Path) -> None:
+    write_file(tmp_path / "backup", state(OLD, 300), ensemble=OLD, slot=300)
+    lost.at("seed", die)
+    with pytest.raises(Died):
+        recovery.recover("here", source=tmp_path / "backup")
+    with pytest.raises(ConfigurationError, match="source="):
+        ensemble.init("here", timeout_s=0.0)
+    with pytest.raises(ConfigurationError, match=r"from a backup.*source="):
+        recovery.recover("here")
+    recovery.recover("here", source=tmp_path / "backup")
+    assert begins_at(lost) == 300
+
+
+def test_recover_fails_if_another_process_decides_the_view(lost: Cluster) -> None:
+    view = records.find_view(holder())
+    assert view is not None
+
+    def begin(other: View = view) -> None:
+        records.propose_view(holder(), other)
+
+    lost.at("seeded", begin)
+    with pytest.raises(ConfigurationError, match="started by another process, at slot 0, not 500"):
+        recovery.recover("here")
+
+
+def test_recover_takes_the_state_of_the_most_advanced_stopped_replica(lost: Cluster) -> None:
+    lost.replicas.update({(OLD, 0): 510, (OLD, 1): 500, (OLD, 2): 530})
+    lost.left.update({(OLD, 0): "a slot that kills", (OLD, 2): "a slot that kills"})
+    recovery.recover("here")
+    assert begins_at(lost) == 530
+
+
+def test_recover_ignores_a_stopped_replica_that_was_behind(lost: Cluster) -> None:
+    lost.replicas[OLD, 0] = 400
+    lost.left[OLD, 0] = "its disk"
+    recovery.recover("here")
+    assert begins_at(lost) == 500
+
+
+def test_recover_asks_the_next_replica_if_the_most_advanced_is_silent(
+    lost: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    lost.silent.add(1)
+    with caplog.at_level(logging.WARNING):
+        recovery.recover("here")
+    assert begins_at(lost) == 480
+    assert "replica 1 of 'here', at slot 500, gives no state" in caplog.text
+
+
+def test_recover_changes_nothing_if_no_replica_answers(lost: Cluster) -> None:
+    lost.silent.update({0, 1})
+    with pytest.raises(CallTimeout, match=r"No replica of 'here'.*source=.*replica 1: .*replica 0: "):
+        recovery.recover("here")
+    assert holder().ensemble == OLD
+    assert records.is_running(holder())
+
+
+def test_the_kept_state_is_forgotten_once_the_ensemble_runs(lost: Cluster) -> None:
+    recovery.recover("here")
+    assert holder().generation
+    assert holder().rescued is None
+
+
+def test_a_repeated_recovery_uses_the_kept_state(lost: Cluster) -> None:
+    """The most advanced replica may have been stopped by then."""
+    recover_and_die(lost, "leave")
+    assert holder().ensemble == OLD
+    lost.running.discard(holder().actor_name(Role.REPLICA, 1))
+    recovery.recover("here")
+    assert begins_at(lost) == 500

@@ -1,0 +1,266 @@
+"""Several processes start or stop an ensemble at once. Some are slow, some give up, some die."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from concoord_ray.api import ensemble
+from concoord_ray.cluster import actors, records, restart
+from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster.records import Plan, Run
+from concoord_ray.cluster.restart import DiskScan
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Member, Role, View
+from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Elsewhere, Stop
+
+
+class Interrupted(BaseException):
+    """An interrupt, as by Ctrl-C."""
+
+
+def interrupt() -> None:
+    raise Interrupted
+
+
+def cannot_be_placed() -> None:
+    raise ConfigurationError("Ray could not place them")
+
+
+@pytest.fixture
+def durable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the disks have the data of an ensemble of three acceptors and three replicas."""
+
+    def ask(*_: Any) -> DiskScan:
+        cluster.reach("scan")
+        return DiskScan([], {})
+
+    def judge(*_: Any) -> tuple[Run, str]:
+        plan = Plan("here", "e" * 32, b"s" * 32, Config(storage="/x"))
+        view = View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
+        return Run(plan, layout=Layout(Size(3, 3), {0: "n", 1: "", 2: ""}), view=view), ""
+
+    monkeypatch.setattr(restart, "_ask_nodes", ask)
+    monkeypatch.setattr(restart, "judge", judge)
+
+
+def test_a_failed_start_leaves_nothing_behind(cluster: Cluster) -> None:
+    cluster.at("started", cannot_be_placed)
+    with pytest.raises(ConfigurationError, match="could not place"):
+        ensemble.init("here")
+    assert not cluster.running
+    assert records.find_plan("here") is None
+
+
+def test_a_helper_of_an_abandoned_start_stops_its_members(cluster: Cluster) -> None:
+    helping, placing = Stop(), Stop()
+    cluster.at("start", placing)
+    first = Elsewhere(lambda: ensemble.init("here"))
+    placing.wait()
+    cluster.at("start", helping)
+    second = Elsewhere(lambda: ensemble.init("here"))
+    helping.wait()
+    cluster.at("started", cannot_be_placed)
+    placing.go_on()
+    with pytest.raises(ConfigurationError, match="could not place"):
+        first.join()
+    helping.go_on()
+    with pytest.raises(ConfigurationError, match="has given up"):
+        second.join()
+    assert not cluster.running
+    assert ensemble.init("here").status().id
+
+
+def test_an_interrupted_start_keeps_an_ensemble_that_another_finished(cluster: Cluster) -> None:
+    first_is_placing = Stop()
+    cluster.at("start", first_is_placing)
+    first = Elsewhere(lambda: ensemble.init("here"))
+    first_is_placing.wait()
+    second = ensemble.init("here")
+    cluster.at("started", interrupt)
+    first_is_placing.go_on()
+    with pytest.raises(Interrupted):
+        first.join()
+    assert cluster.running
+    assert ensemble.init("here").id == second.id
+
+
+def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> None:
+    def shut_down() -> None:
+        assert records.find_plan("here") is not None
+        ensemble.shutdown("here")
+
+    cluster.at("started", shut_down)
+    began_s = time.monotonic()
+    with pytest.raises(ConfigurationError, match="was stopped while it was starting"):
+        ensemble.init("here", timeout_s=PATIENCE_S)
+    assert time.monotonic() - began_s < PATIENCE_S / 2
+    assert not cluster.running
+
+
+def test_init_finishes_an_unfinished_start(cluster: Cluster) -> None:
+    plan = Plan("here", "e" * 32, b"s" * 32, Config())
+    assert records.propose(Run(plan), records.find_holder("here"))
+    assert ensemble.init("here").id == plan.ensemble
+    assert records.is_running(plan)
+
+
+def test_a_slow_init_keeps_its_run_if_another_finished_the_start(cluster: Cluster) -> None:
+    finished: list[ensemble.Ensemble] = []
+    put = cluster.store.put
+
+    def slowly(key: str, value: bytes, *, overwrite: bool) -> bool:
+        existed = put(key, value, overwrite=overwrite)
+        cluster.reach("put")
+        return existed
+
+    cluster.store.put = slowly  # type: ignore[method-assign]
+    cluster.at("put", lambda: finished.append(ensemble.init("here")))
+    mine = ensemble.init("here")
+    assert finished[0].id == mine.id
+    plan = records.find_plan("here")
+    assert plan is not None
+    assert records.is_running(plan)
+    assert records.find_valid_view(plan) is not None
+
+
+def scanned_slowly(cluster: Cluster) -> tuple[Stop, Elsewhere]:
+    """Begin to start the ensemble from its data, and stop at the search for them."""
+    scanning = Stop()
+    cluster.at("scan", scanning)
+    slow = Elsewhere(lambda: ensemble.init("here", storage="/x"))
+    scanning.wait()
+    return scanning, slow
+
+
+@pytest.mark.usefixtures("durable")
+def test_a_slow_start_from_disks_does_not_undo_a_resize(cluster: Cluster) -> None:
+    scanning, slow = scanned_slowly(cluster)
+    ensemble.init("here", storage="/x")
+    plan = records.find_plan("here")
+    assert plan is not None
+    layout = records.find_layout(plan)
+    records.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
+    scanning.go_on()
+    slow.join()
+    assert records.find_plan("here") == plan
+    assert records.find_layout(plan).size == Size(5, 5)
+    assert cluster.runs_of("here") == {plan.run_id}
+
+
+@pytest.mark.usefixtures("durable")
+def test_init_scans_the_disks_again_if_the_ensemble_ran_meanwhile(cluster: Cluster) -> None:
+    """The data have changed since they were found."""
+    scanning, slow = scanned_slowly(cluster)
+    ensemble.init("here", storage="/x")
+    ensemble.shutdown("here")
+    scanned_again: list[bool] = []
+    cluster.at("scan", lambda: scanned_again.append(True))
+    scanning.go_on()
+    slow.join()
+    assert scanned_again
+    assert len(cluster.runs_of("here")) == 1
+
+
+@pytest.mark.usefixtures("durable")
+def test_a_slow_shutdown_does_not_stop_the_next_run(cluster: Cluster) -> None:
+    ensemble.init("here", storage="/x")
+    leaving = Stop()
+    cluster.at("leave", leaving)
+    slow = Elsewhere(lambda: ensemble.shutdown("here"))
+    leaving.wait()
+    ensemble.shutdown("here")
+    ensemble.init("here", storage="/x")
+    runs = set(cluster.running)
+    assert runs
+    leaving.go_on()
+    slow.join()
+    assert cluster.running == runs
+    plan = records.find_plan("here")
+    assert plan is not None
+    assert records.is_running(plan)
+
+
+def test_an_interrupted_shutdown_can_be_repeated(cluster: Cluster) -> None:
+    ensemble.init("here")
+    cluster.at("leave", interrupt)
+    with pytest.raises(Interrupted):
+        ensemble.shutdown("here")
+    with pytest.raises(ConfigurationError, match=r"being stopped.*concoord\.shutdown"):
+        ensemble.init("here", timeout_s=0.0)
+    ensemble.shutdown("here")
+    assert not cluster.running
+    assert ensemble.init("here").id
+
+
+def test_shutdown_stops_actors_that_an_earlier_run_left(cluster: Cluster) -> None:
+    """As when the process that started them was slow, and died."""
+    plan = Plan("here", "e" * 32, b"s" * 32, Config())
+    ensemble.init("here")
+    other = ensemble.init("here.too")
+    ensemble.shutdown("here")
+    left = {plan.actor_name(Role.GATEWAY, "a node"), plan.actor_name(Role.REPLICA, 0)}
+    cluster.running |= left
+    assert left < cluster.running
+    ensemble.init("here")
+    ensemble.shutdown("here")
+    assert {actor.split(":")[1] for actor in cluster.running} == {other.id}
+
+
+@pytest.mark.usefixtures("durable")
+@pytest.mark.parametrize("function", ["erase", "all_names"])
+def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, function: str
+) -> None:
+    """Whether it begins just after the name was freed, or while the actors are listed."""
+    ensemble.init("here", storage="/x")
+    where = records if function == "erase" else actors
+    really = getattr(where, function)
+
+    def slowly(*of: Any) -> Any:
+        gives = really(*of)
+        if records.find_plan("here") is None:
+            cluster.reach("gone")
+        return gives
+
+    begun: list[ensemble.Ensemble] = []
+    monkeypatch.setattr(where, function, slowly)
+    cluster.at("gone", lambda: begun.append(ensemble.init("here", storage="/x")))
+    ensemble.shutdown("here")
+    assert len(begun) == 1
+    plan = records.find_plan("here")
+    assert plan is not None
+    assert cluster.runs_of("here") == {plan.run_id}
+    assert set(actors.actor_names(plan)) == {plan.actor_name(*member) for member in actors.members_of(plan)}
+
+
+@pytest.mark.usefixtures("durable")
+def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes: dict[str, Node] = {}
+    judge = restart.judge
+    monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
+    monkeypatch.setattr(restart, "judge", lambda *given: judge(*given) if nodes else (None, ""))
+    monkeypatch.setattr(ensemble, "await_nodes", lambda *_: nodes.update(n=Node("n")))
+    assert ensemble.init("here", storage="/x").id == "e" * 32
+
+
+@pytest.mark.usefixtures("cluster")
+def test_it_is_soon_said_why_there_is_no_leader(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    waits = iter([QuorumLost("its acceptors are gone"), QuorumLost("its acceptors are gone"), None, None])
+
+    def wait_until_open(timeout_s: float) -> None:
+        if error := next(waits):
+            assert timeout_s < 15
+            raise error
+
+    client = SimpleNamespace(wait_until_open=wait_until_open, call=lambda *_, **__: None)
+    monkeypatch.setattr(ensemble, "attachment_to", lambda *_: SimpleNamespace(client=client))
+    ensemble.init("here")
+    assert caplog.text.count("its acceptors are gone") == 1

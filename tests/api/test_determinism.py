@@ -1,0 +1,794 @@
+"""Decorating a class refuses code that makes replicas differ, and warns of code that may."""
+
+# The code in here is wrong on purpose.
+# ruff: noqa: A001, C416, DTZ001, DTZ003, F401, G004, ICN001, LOG015, PLW0603, SIM112, SIM905, T201, UP031, UP041
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import calendar
+import collections
+import concurrent.futures
+import contextlib
+import dataclasses
+import datetime
+import decimal
+import enum
+import fractions
+import functools
+import heapq
+import itertools
+import json
+import logging
+import math
+import multiprocessing
+import operator
+import os
+import pathlib
+import random
+import re
+import secrets
+import socket
+import subprocess
+import threading
+import time
+import types
+import urllib.request
+import uuid
+import warnings
+from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import datetime as moment
+from os import environ
+from random import randint as draw
+from time import time as clock
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray import objects
+from concoord_ray.api.determinism import Determinism, Finding, NondeterminismWarning
+from concoord_ray.api.determinism import findings as _findings
+from concoord_ray.runtime.methods import in_caller, method_flags
+
+T = TypeVar("T")
+
+REGISTRY: dict[str, int] = {}
+ALLOWED = frozenset({"a", "b"})
+TOTAL = 0
+log = logging.getLogger(__name__)
+settings = types.SimpleNamespace(level=1)
+work: Any = ray.remote(lambda: 1)
+
+
+def findings(cls: type) -> list[Finding]:
+    return _findings(cls, method_flags(cls))
+
+
+def found(method: Callable[..., Any], **members: Any) -> list[tuple[str, bool]]:
+    """Return the findings in a class with this one method, and whether they are certain."""
+    cls = type("Ledger", (), {"__module__": __name__, "act": method, **members})
+    return [(finding.what, finding.rule.is_sure) for finding in _findings(cls, {"act": 0})]
+
+
+# Certain errors.
+
+
+def deeper() -> float:
+    return time.perf_counter()
+
+
+def helper() -> float:
+    return deeper()
+
+
+def rank(item: Any) -> float:
+    return random.random()
+
+
+class Helper:
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+
+
+class Reader:
+    def read(self) -> str:
+        return secrets.token_hex()
+
+
+def timed(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs), time.monotonic()
+
+    return wrapper
+
+
+def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(method)(lambda *args: [method(*args)])
+
+
+def enclosing() -> Callable[..., Any]:
+    now = time.time
+    return lambda self: now()
+
+
+def imports(self: Any) -> float:
+    import time as timer
+
+    return timer.time()
+
+
+def imports_name(self: Any) -> float:
+    from time import monotonic
+
+    return monotonic()
+
+
+#: The expected finding is the text before the bracket.
+CALLS = """
+    time.time() time.time_ns() time.monotonic() time.perf_counter_ns() time.sleep(1) time.localtime()
+    time.localtime(5) time.ctime(5) time.mktime(self) datetime.datetime.fromtimestamp(5) datetime.date.fromtimestamp(5)
+    time.ctime() time.strftime("%H") datetime.datetime.now() datetime.datetime.now(datetime.timezone.utc)
+    datetime.datetime.utcnow() datetime.date.today()
+    random.random() random.shuffle([1]) random.seed(1) random.choice("ab") random.Random()
+    random.SystemRandom() uuid.uuid4() uuid.uuid1() os.urandom(8) secrets.token_bytes() secrets.choice("ab")
+    threading.Thread(target=print) threading.Timer(1,print) threading.Lock() threading.RLock() threading.Condition()
+    threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
+    concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.Event() asyncio.run(self) asyncio.sleep(1)
+    open("x") input() breakpoint() socket.socket() socket.gethostname() socket.create_connection(("x",1))
+    subprocess.run(["x"]) urllib.request.urlopen("x") os.remove("x") os.listdir() os.path.exists("x") os.getpid()
+    os.getenv("x") os.system("x") pathlib.Path.cwd()
+    ray.get(self) ray.put(1) ray.wait([self]) concoord.get("x")
+""".split()
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_forbidden_calls_are_found(call: str) -> None:
+    what = call.partition("(")[0].replace("concoord.", "concoord_ray.api.ensemble.") + "()"
+    assert found(eval(f"lambda self: {call}", globals())) == [(what, True)]
+
+
+CERTAIN: list[tuple[Callable[..., Any], str]] = [
+    (lambda self: clock(), "time.time()"),
+    (lambda self: draw(1, 2), "random.randint()"),
+    (lambda self: moment.utcnow(), "datetime.datetime.utcnow()"),
+    (lambda self: pathlib.Path("x").read_text(), "pathlib.Path.read_text()"),
+    (lambda self: os.environ["x"], "os.environ"),
+    (lambda self: environ.get("x"), "os.environ"),
+    (imports, "time.time()"),
+    (imports_name, "time.monotonic()"),
+    # Code in other functions.
+    (lambda self: helper(), "time.perf_counter()"),
+    (lambda self, items: sorted(items, key=rank), "random.random()"),
+    (lambda self, items: sorted(items, key=lambda item: random.random()), "random.random()"),
+    (lambda self, items: [time.time() for _ in items], "time.time()"),
+    (lambda self, items: sum(time.time() for _ in items), "time.time()"),
+    (lambda self: Helper(), "os.getpid()"),
+    (lambda self: Reader().read(), "secrets.token_hex()"),
+    (wrapped(lambda self: uuid.uuid4()), "uuid.uuid4()"),
+    (timed(lambda self: 1), "time.monotonic()"),
+    (enclosing(), "time.time()"),
+    # Among other arguments, and in branches.
+    (lambda self, at=None: at if at is not None else time.time(), "time.time()"),
+    (lambda self, x: x.append(1, time.time() if x else 0), "time.time()"),
+    (lambda self, x: x.append(x or 1, *x, at=time.time(), **x), "time.time()"),
+]
+
+
+def test_all_of_a_method_with_many_exception_handlers_is_read() -> None:
+    block = "    with x as y: y()\n    try: y()\n    except KeyError: random.random()\n"
+    made: dict[str, Any] = {}
+    exec(f"def method(self, x):\n{block * 30}    return time.time()\n", globals(), made)
+    assert {what for what, _ in found(made["method"])} == {"random.random()", "time.time()"}
+    assert len(found(made["method"])) == 31
+
+
+@pytest.mark.parametrize(("method", "what"), CERTAIN)
+def test_certain_errors_are_found(method: Callable[..., Any], what: str) -> None:
+    assert found(method) == [(what, True)]
+
+
+# Possible errors.
+
+
+def stores_global(self: Any) -> None:
+    global TOTAL
+    TOTAL += 1
+
+
+def changes_setting(self: Any) -> None:
+    settings.level = 2
+
+
+UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
+    (lambda self: print("x"), "print()"),
+    (lambda self: logging.info("x"), "logging.info()"),
+    (lambda self: log.warning("x"), "logging.Logger.warning()"),
+    (lambda self, x: hash(x), "hash()"),
+    (lambda self, x, seen: id(x) in seen, "id()"),
+    (lambda self, other: other.work.remote(1), ".remote()"),
+    (lambda self: work.remote(), ".remote()"),
+    (lambda self: concoord.Counter.remote(), ".remote()"),
+    (stores_global, "global TOTAL"),
+    (changes_setting, "settings.level = ..."),
+]
+
+
+@pytest.mark.parametrize(("method", "what"), UNCERTAIN)
+def test_possible_errors_are_found_as_such(method: Callable[..., Any], what: str) -> None:
+    assert found(method) == [(what, False)]
+
+
+# Correct code.
+
+
+class Own:
+    """Has the names of what is forbidden."""
+
+    def time(self) -> int:
+        return 1
+
+    random = sleep = remote = open = now = time
+
+
+def own_time() -> int:
+    return 1
+
+
+def shadowed(self: Any, time: Any, random: Any) -> Any:
+    open = self.open
+    id = random.id
+    return time.time(), random.random(), open("x"), id(1)
+
+
+def own_names(self: Any) -> Any:
+    time, datetime, print = Own(), Own(), Own()
+    return time.time(), datetime.now(), print.open()
+
+
+def catches(self: Any, x: Any) -> Any:
+    try:
+        return x.act()
+    except (socket.timeout, subprocess.CalledProcessError, asyncio.TimeoutError, threading.BrokenBarrierError):
+        raise concurrent.futures.CancelledError("x") from None
+
+
+def two_kinds_of_clock(self: Any, x: Any) -> Any:
+    if x is None:
+        x = time
+    return x.time()
+
+
+FINE: list[Callable[..., Any]] = [
+    shadowed,
+    own_names,
+    catches,
+    two_kinds_of_clock,
+    lambda self: own_time(),
+    lambda self: Own().sleep(),
+    lambda self: (concoord.now(), concoord.random().random()),
+    lambda self: random.Random(7).random(),
+    lambda self, seed: random.Random(seed).shuffle([1]),
+    lambda self, x: random.Random(*x),
+    lambda self: (time.gmtime(5), calendar.timegm(time.gmtime(5))),
+    lambda self: time.strftime("%H", time.gmtime(0)),
+    lambda self: datetime.datetime.fromtimestamp(0, datetime.timezone.utc),
+    lambda self: datetime.datetime.fromtimestamp(0, tz=datetime.timezone.utc),
+    lambda self, x: (x.timestamp(), x.astimezone()),
+    lambda self: datetime.datetime(2024, 1, 1) - datetime.timedelta(1),
+    lambda self: uuid.UUID(int=1),
+    lambda self: uuid.uuid5(uuid.NAMESPACE_DNS, "x"),
+    lambda self, a, b: secrets.compare_digest(a, b),
+    lambda self: os.path.join("a", os.fspath("b")),
+    lambda self: pathlib.PurePath("a") / "b",
+    lambda self, x: isinstance(x, (threading.Thread, random.Random, asyncio.Future, types.ModuleType)),
+    lambda self, x: len(set(map(id, x))),
+    lambda self, at=time.time: at,
+    lambda self, x: [y for y in dict.fromkeys(x)],
+    lambda self, x: x.random() + x.time() + self.open() + self.now(),
+    lambda self, x: (x.pop(), self.items.pop(), self.items.append(x)),
+    lambda self, x: REGISTRY.get(x),
+    lambda self: settings.level,
+    lambda self: logging.getLogger("x").name,
+    lambda self: (self.remote(), Own().remote()),
+    lambda self, x: (getattr(self, x), getattr(math, x)(1), vars(x), self.__dict__, type(self).__dict__),
+    lambda self: undefined_name.time(),  # type: ignore[name-defined]  # noqa: F821
+]
+
+
+@pytest.mark.parametrize("method", FINE)
+def test_nothing_is_found_in_correct_code(method: Callable[..., Any]) -> None:
+    assert found(method) == []
+
+
+class Suit(enum.Enum):
+    HEARTS = "h"
+
+
+class Library:
+    """Much of the standard library, as methods use it."""
+
+    def __init__(self) -> None:
+        self.heap: list[tuple[int, str]] = []
+        self.names = collections.OrderedDict[str, int]()
+        self.recent = collections.deque[str](maxlen=8)
+        self.tally = collections.Counter[str]()
+        self.total = decimal.Decimal(0)
+        self.word = re.compile(r"(\w+)")
+
+    def schedule(self, at: int, what: str) -> str:
+        heapq.heappush(self.heap, (at, what))
+        self.recent.append(f"{at:>5} {what!r}")
+        self.names[what] = self.names.setdefault(what, 0) + 1
+        self.names.move_to_end(what)
+        return f"{heapq.nsmallest(1, self.heap)} {self.recent} {self.tally}"
+
+    def words(self, text: str) -> str:
+        self.tally.update(match.group(1) for match in self.word.finditer(text))
+        found = re.sub(r"\s+", lambda match: f"{match.group(0)!s:.1}", text)
+        return json.dumps({"found": found, "top": self.tally.most_common(3)}, sort_keys=True, default=str)
+
+    def pay(self, amount: str, parts: int) -> tuple[str, str]:
+        with decimal.localcontext() as context:
+            context.prec = 12
+            self.total += decimal.Decimal(amount).quantize(decimal.Decimal("0.01"))
+        return str(self.total), f"{fractions.Fraction(1, parts)} {self.total:.2f}"
+
+    def due(self, day: str, days: int) -> str:
+        due = datetime.date.fromisoformat(day) + datetime.timedelta(days=days)
+        at = datetime.datetime(2024, 1, 1, tzinfo=datetime.timezone.utc)
+        return f"{due} {due:%d.%m.} {at} {at.timestamp()} {at + datetime.timedelta(hours=1)!r}"
+
+    def suits(self, value: str) -> str:
+        ranks = sorted(range(5), key=operator.neg)
+        bisect.insort(ranks, 3)
+        groups = {str(key): list(group) for key, group in itertools.groupby(ranks)}
+        return f"{Suit(value)} {Suit.HEARTS!r} {groups} {functools.reduce(operator.add, ranks)} {math.sqrt(2):.3f}"
+
+
+def test_nothing_is_found_in_the_use_of_the_standard_library() -> None:
+    assert [str(finding) for finding in findings(Library)] == []
+
+
+def test_the_shipped_objects_are_clean() -> None:
+    shipped = [getattr(objects, name) for name in objects.__all__]
+    assert len(shipped) > 10
+    assert [str(finding) for cls in shipped for finding in findings(cls)] == []
+
+
+# Texts that show where an object is in memory.
+
+
+class Plain:
+    """Has no text of its own."""
+
+    name = "plain"
+
+
+PLAIN = Plain()
+TEXTS: list[tuple[Callable[..., Any], str]] = [
+    (lambda self: "a" + str(self), "Ledger"),
+    (lambda self: f"a {self} b", "Ledger"),
+    (lambda self: f"{self!r}", "Ledger"),
+    (lambda self: f"{self!s:>40}", "Ledger"),
+    (lambda self, x: x.append(repr(self)), "Ledger"),
+    (lambda self: self.raised(ValueError(f"{self} is closed")), "Ledger"),
+    (lambda self: str(object()), "object"),
+    (lambda self: repr(Plain()), "Plain"),
+    (lambda self: f"{PLAIN}", "Plain"),
+]
+
+
+@pytest.mark.parametrize(("method", "name"), TEXTS)
+def test_addresses_in_texts_are_found(method: Callable[..., Any], name: str) -> None:
+    assert found(method) == [(f"the repr of an instance of {name}", True)]
+
+
+@dataclasses.dataclass
+class Entry:
+    key: str = ""
+
+
+class Pair(NamedTuple):
+    a: int
+    b: int
+
+
+class Told:
+    def __str__(self) -> str:
+        return "told"
+
+
+class Singleton:
+    def __new__(cls) -> Any:
+        return "another"
+
+
+def ends_a_branch(self: Any, x: Any) -> str:
+    if x is None:
+        x = Plain()
+        return str(x.name)
+    return f"{x}"
+
+
+FINE_TEXTS: list[Callable[..., Any]] = [
+    ends_a_branch,
+    lambda self, x: f"{x} {self.name} {self.count + 1:>5} {type(self).__name__} {self == x} {self.act}",
+    lambda self, x: f"{Entry()} {Pair(1, 2)} {Suit.HEARTS} {Told()} {ValueError('x')} {Plain}",
+    lambda self, x: f"{PLAIN.name} {Plain().name} {Singleton()} {log} {None}",
+    lambda self, x: ("%s %d %r" % (x, 1, self.name), "%(name)s" % self, x % self, x.format(self)),
+    lambda self, x: (str(x), str(b"x", "utf-8"), repr([1]), str(1.5), str({}), f"{object}"),
+]
+
+
+@pytest.mark.parametrize("method", FINE_TEXTS)
+def test_nothing_is_found_in_other_texts(method: Callable[..., Any]) -> None:
+    assert found(method) == []
+
+
+@pytest.mark.parametrize("name", ["__str__", "__repr__", "__format__"])
+def test_a_class_may_define_its_text(name: str) -> None:
+    assert found(lambda self: f"{self}", **{name: lambda self, spec="": f"<{self.name} {spec}>"}) == []
+
+
+WRITTEN: list[Callable[..., Any]] = [
+    lambda self: print(f"{self} is open"),
+    lambda self: print("of " + str(self)),
+    lambda self: log.info(
+        f"{self}",
+    ),
+    lambda self: logging.info(f"{self}"),
+]
+
+
+@pytest.mark.parametrize("method", WRITTEN)
+def test_an_address_in_a_log_is_no_error(method: Callable[..., Any]) -> None:
+    assert [is_sure for _, is_sure in found(method)] == [False]
+    assert found(lambda self: self.log.debug(f"{self}")) == []
+
+
+# The order of sets.
+
+
+def loops(self: Any) -> None:
+    for item in {1, 2, 3}:  # noqa: PLC0208
+        self.add(item)
+
+
+def loops_over_variable(self: Any, items: Any) -> None:
+    seen = set(items)
+    for item in seen:
+        self.add(item)
+
+
+def loops_over_attribute(self: Any, x: Any) -> None:
+    self.members = set(x)
+    self.members |= {x}
+    for item in self.members - {1}:
+        self.add(item)
+
+
+OF_SETS: list[Callable[..., Any]] = [
+    loops,
+    loops_over_variable,
+    loops_over_attribute,
+    lambda self, x: set(x).pop(),
+    lambda self, x: list(set(x)),
+    lambda self, x: tuple({*x}),
+    lambda self, x: [y for y in set(x)],
+    lambda self, x: {y: len(y) for y in set(x)},
+    lambda self, x: next(iter(set(x))),
+    lambda self: [a for a in ALLOWED],
+    lambda self, x: f"{set(x)}",
+]
+
+
+@pytest.mark.parametrize("method", OF_SETS)
+def test_the_order_of_a_set_is_warned_of(method: Callable[..., Any]) -> None:
+    assert found(method) == [("items of a set one by one", False)]
+
+
+def sorts_in_place(self: Any, x: Any) -> Any:
+    items = list(set(x))
+    items.sort()
+    return items
+
+
+def sorts_attribute(self: Any, x: Any) -> Any:
+    self.members = set(x)
+    self.members = self.in_order(self.members)
+    return list(self.members)
+
+
+def assigns_three(self: Any, x: Any) -> Any:
+    _, _, last = set(x), 1, x
+    return list(last)
+
+
+FINE_SETS: list[Callable[..., Any]] = [
+    sorts_in_place,
+    sorts_attribute,
+    assigns_three,
+    lambda self, x: sorted(y for y in set(x) if y),
+    lambda self, x: sorted([y for y in set(x)]),
+    lambda self, x: {y for y in set(x)},
+    lambda self, x: (sum(set(x)), len(set(x)), max([y for y in set(x)]), any(y for y in set(x)), x in ALLOWED),
+    lambda self, x: all(y for z in x for y in set(z)),
+    lambda self, x: frozenset(set(x) - {1}) | {2},
+    lambda self, x: set(itertools.chain(set(x), set(x))),
+    lambda self, x: f"{len(set(x))} {1 in set(x)}",
+]
+
+
+@pytest.mark.parametrize("method", FINE_SETS)
+def test_a_set_without_its_order_is_not_warned_of(method: Callable[..., Any]) -> None:
+    assert found(method) == []
+
+
+# Classes.
+
+
+class Base:
+    clock: Any = time.time
+
+    def inherited(self) -> float:
+        return time.time()
+
+    def _private(self) -> float:
+        return time.time()
+
+
+class Bank(Base):
+    count = 0
+
+    def __init__(self, items: Any) -> None:
+        self.open_accounts = set(items)
+        self.helper = Helper()
+
+    def iterate(self) -> list[Any]:
+        return [account for account in self.open_accounts]
+
+    def use_attribute(self) -> Any:
+        return self.clock()
+
+    def use_super(self) -> float:
+        return super()._private()
+
+    def share(self) -> None:
+        Bank.count += 1
+        self.count += 1
+
+    @property
+    def now(self) -> int:
+        return time.time_ns()
+
+    @functools.cached_property
+    def begun(self) -> float:
+        return time.monotonic()
+
+    @staticmethod
+    def fixed() -> bytes:
+        return os.urandom(1)
+
+    @classmethod
+    def of_class(cls) -> str:
+        return f"{cls} {os.getcwd()}"
+
+    @concoord.when(lambda self: time.monotonic() > 1)
+    def guarded(self) -> None:
+        return None
+
+    async def coroutine(self) -> None:
+        return None
+
+
+def test_all_code_that_a_method_reaches_is_read() -> None:
+    told: dict[str, list[str]] = {}
+    for finding in findings(Bank):
+        told.setdefault(finding.method, []).append(finding.what)
+    assert told == {
+        "Bank.__init__": ["os.getpid()"],
+        "Bank.begun": ["time.monotonic()"],
+        "Bank.fixed": ["os.urandom()"],
+        "Bank.guarded": ["time.monotonic()"],
+        "Bank.inherited": ["time.time()"],
+        "Bank.iterate": ["items of a set one by one"],
+        "Bank.now": ["time.time_ns()"],
+        "Bank.of_class": ["os.getcwd()"],
+        "Bank.share": ["Bank.count = ..."],
+        "Bank.use_attribute": ["time.time()"],
+        "Bank.use_super": ["time.time()"],
+    }
+
+
+class Free:
+    """Reads clocks where it may."""
+
+    @concoord.readonly
+    def age(self) -> float:
+        print("x")
+        return self._age()
+
+    def _age(self) -> float:
+        return time.time()
+
+    @in_caller
+    def wait_for(self) -> None:
+        time.sleep(1)
+
+    def __repr__(self) -> str:
+        return f"<{id(self)}>"
+
+    def __hash__(self) -> int:
+        return hash(("a", 1))
+
+    def act(self) -> str:
+        return f"{len({self})}"
+
+
+def test_methods_that_run_on_one_replica_or_in_the_caller_are_not_read() -> None:
+    assert findings(Free) == []
+
+
+def test_a_readonly_method_is_read_if_another_method_calls_it() -> None:
+    class Less(Free):
+        def check(self) -> float:
+            return self.age()
+
+    assert {finding.what for finding in findings(Less)} == {"time.time()", "print()"}
+
+
+@dataclasses.dataclass
+class Record:
+    made: float = dataclasses.field(default_factory=time.time)
+
+    def get(self) -> float:
+        return self.made
+
+
+class Adjustable:
+    """Has defaults that its objects replace."""
+
+    clock: Any = time.time
+    environ = os.environ
+
+    def __init__(self, clock: Any) -> None:
+        self.clock = clock
+        self.environ = {}  # type: ignore[assignment]
+
+    def act(self) -> Any:
+        return self.clock(), self.environ["x"]
+
+
+def test_a_default_that_objects_replace_is_no_error() -> None:
+    assert findings(Adjustable) == []
+
+
+def test_the_constructor_of_a_dataclass_is_read() -> None:
+    assert [finding.what for finding in findings(Record)] == ["time.time()"]
+
+
+# Odd classes.
+
+
+class Shape(Protocol): ...
+
+
+class Box(Generic[T]):
+    def __init__(self, value: T) -> None:
+        self.value = value
+
+
+class Meta(type):
+    def __eq__(cls, other: object) -> bool:
+        raise AssertionError("compared")
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+class OfMeta(metaclass=Meta):
+    def act(self) -> int:
+        self.thing = 1
+        return self.missing.more  # type: ignore[attr-defined,no-any-return]
+
+    def tell(self) -> float:
+        return time.time()
+
+
+class Slotted:
+    __slots__ = ("x",)
+
+    def act(self) -> None:
+        self.x = 1
+
+
+class Descriptor:
+    def __get__(self, obj: Any, cls: Any) -> Any:
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        raise RuntimeError(name)
+
+
+class Described:
+    thing = Descriptor()
+    worse: Any = type("Worse", (), {"__call__": len, "__getattr__": Descriptor.__getattr__})()
+
+    def act(self) -> Any:
+        return self.thing.act(), self.thing
+
+    partial = functools.partialmethod(act)
+
+    @contextlib.contextmanager
+    def context(self) -> Iterator[float]:
+        yield 1.0
+
+
+def test_odd_classes_raise_nothing() -> None:
+    made = type("Made", (dict,), {"act": len, "other": Pair, "third": functools.partial(max, 1)})
+    exec_made: dict[str, Any] = {}
+    exec("class NoSource:\n    def act(self): return [x for x in self.y if x > 1]\n", exec_made)
+    for any_class in (object, int, dict, ValueError, datetime.datetime, threading.Thread):
+        findings(any_class)
+    for cls in (Pair, Shape, Box, Suit, Slotted, made, exec_made["NoSource"]):
+        assert findings(cls) == []
+    assert _findings(Described, {"act": 0, "worse": 0, "partial": 0, "context": 0, "missing": 0}) == []
+    assert [finding.what for finding in findings(OfMeta)] == ["time.time()"]
+
+
+# Decorating.
+
+
+class Clock:
+    def look(self) -> float:
+        return helper()
+
+    def tell(self) -> None:
+        print(1)
+
+
+def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
+    with pytest.raises(concoord.NotDeterministic) as caught:
+        concoord.replicated(Clock)
+    line = deeper.__code__.co_firstlineno + 1
+    assert str(caught.value).startswith(
+        f"Clock.look reads the clock of its replica: time.perf_counter() at {__file__}:{line}. "
+        "Use concoord.now(), or pass the time as an argument.\n"
+    )
+    assert "print" not in str(caught.value)
+    assert 'determinism="warn"' in str(caught.value)
+
+
+def test_certain_errors_may_be_warned_of_instead() -> None:
+    with pytest.warns(NondeterminismWarning) as caught:
+        concoord.replicated(determinism="warn")(Clock)
+    assert ["time.perf_counter()" in str(each.message) for each in caught] == [True, False]
+    assert {each.filename for each in caught} == {__file__}
+    assert caught[0].lineno == deeper.__code__.co_firstlineno + 1
+
+
+def test_possible_errors_are_warned_of() -> None:
+    class Teller:
+        def tell(self) -> None:
+            print(1)
+
+    with pytest.warns(NondeterminismWarning, match="Teller.tell writes once on every replica"):
+        concoord.replicated(Teller)
+
+
+def test_errors_may_be_ignored_with_the_other_options() -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        made = concoord.replicated(name="clock", determinism="ignore")(Clock)
+    assert type(Clock) is type(made)
+    assert made.__name__ == "Clock"
+
+
+def test_an_unknown_option_is_refused() -> None:
+    wrong: Any = "maybe"
+    policy: Determinism = wrong
+    with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
+        concoord.replicated(determinism=policy)(Clock)

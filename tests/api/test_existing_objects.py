@@ -1,0 +1,83 @@
+"""``get_if_exists=True`` warns if the existing object has other arguments or another version of its class."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray import objects
+from concoord_ray.api import decorator
+from tests.machine.log import Log, result
+
+
+@pytest.fixture(autouse=True)
+def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An ensemble in this process."""
+    caller = Log().open()
+    client = SimpleNamespace(call=lambda command: result(caller.ask(command)))
+    attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="here"))
+    monkeypatch.setattr(decorator, "attach_or_init", lambda _: attachment)
+    monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
+
+
+def gpus(*args: Any, **kwargs: Any) -> Any:
+    return concoord.Semaphore.options(name="gpus", get_if_exists=True).remote(*args, **kwargs)
+
+
+def test_get_if_exists_warns_of_other_arguments() -> None:
+    gpus(4)
+    with pytest.warns(
+        concoord.ArgumentsIgnored, match=r"'gpus' exists and was created with value=4; value=8 is ignored"
+    ):
+        gpus(8)
+
+
+@pytest.mark.parametrize(("args", "kwargs"), [((4,), {}), ((), {"value": 4}), ((), {}), ((), {"holders_only": False})])
+def test_get_if_exists_does_not_warn_of_equal_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    gpus(4)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        gpus(*args, **kwargs)
+
+
+def test_get_if_exists_warns_if_a_condition_has_another_lock() -> None:
+    locks = [concoord.Lock.options(name=name).remote() for name in ("one", "two")]
+    conditions = concoord.Condition.options(name="shared", get_if_exists=True)
+    conditions.remote(locks[0])
+    conditions.remote(locks[0])
+    with pytest.warns(concoord.ArgumentsIgnored, match="'two'"):
+        conditions.remote(locks[1])
+
+
+def test_long_arguments_with_the_same_beginning_are_told_apart() -> None:
+    said = [decorator._argument_texts(objects.Counter, ("x" * 1000 + end,), {}) for end in "ab"]
+    assert said[0] != said[1]
+    assert len(said[0]["value"]) < 150
+
+
+def clerk(greeting: str) -> Any:
+    """Return a class ``Clerk``; another greeting makes it an edited version."""
+
+    class Clerk:
+        def greet(self) -> str:
+            return greeting
+
+    return concoord.replicated(Clerk).options(name="clerk", get_if_exists=True)
+
+
+def test_get_if_exists_warns_once_of_an_edited_class() -> None:
+    clerk("hello").remote()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        clerk("hello").remote()
+    edited = clerk("good day")
+    place = rf"\(version \w+, {__file__}:\d+\)"
+    with pytest.warns(concoord.EditedClassWarning, match=rf"'clerk' exists.*{place} than the one here {place}") as told:
+        handles = [edited.remote() for _ in range(2)]
+    assert [Path(each.filename) for each in told] == [Path(__file__)]
+    assert handles[0] == handles[1]

@@ -1,0 +1,83 @@
+"""A Ray actor's spellings work, or are refused with what to write instead."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+import pytest
+import ray
+from ray._common.ray_option_utils import actor_options
+
+import concoord_ray as concoord
+from tests.objects.calls import Story
+
+
+def decorate(**members: Any) -> Any:
+    return concoord.replicated(type("Actor", (), {"__module__": __name__, **members}))
+
+
+def test_every_option_of_rays_actors_is_known() -> None:
+    assert decorate().options(**{name: option.default_value for name, option in actor_options.items()})
+    assert decorate().options(num_cpus=0.1, max_restarts=-1, max_concurrency=100, lifetime="detached")
+    with pytest.raises(TypeError, match="no option 'nmae'"):
+        decorate().options(nmae="a")
+
+
+@pytest.mark.parametrize(
+    ("options", "instead"),
+    [
+        ({"num_cpus": 4}, "Remove it"),
+        ({"runtime_env": {"pip": ["x"]}}, r"init\(runtime_env"),
+        ({"scheduling_strategy": "SPREAD"}, "label_selector"),
+        ({"name": "a", "lifetime": "non_detached"}, "concoord.delete"),
+        ({"namespace": "a/b"}, "no '/'"),
+    ],
+)
+def test_options_that_cannot_work_are_refused_at_the_decorator(options: dict[str, Any], instead: str) -> None:
+    with pytest.raises(concoord.ConfigurationError, match=instead):
+        concoord.replicated(**options)(type("Actor", (), {}))
+
+
+async def fetch(self: Any, ref: Any) -> Any:
+    return await ref
+
+
+@pytest.mark.parametrize(
+    ("members", "instead"),
+    [
+        ({"pair": ray.method(num_returns=2)(lambda self: (1, 2))}, "a, b = ray.get"),
+        ({"stream": lambda self: (yield)}, "Return a list"),
+        ({"__init__": fetch}, "Write def __init__"),
+        ({"fetch": fetch}, "Await in the caller"),
+        ({"__ray_shutdown__": lambda self: None}, "concoord.delete"),
+        ({"__init__": lambda self: threading.Semaphore(2)}, r"concoord.Semaphore.remote.*@concoord.when"),
+        ({"__init__": lambda self: asyncio.Event()}, r"concoord.Event.remote.*@concoord.when"),
+        ({"__init__": lambda self: asyncio.Condition()}, r"concoord.Condition.remote"),
+        ({"__init__": lambda self: threading.Lock()}, "Remove it"),
+        ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]
+    ],
+)
+def test_methods_that_cannot_work_are_refused_at_the_decorator(members: dict[str, Any], instead: str) -> None:
+    with pytest.raises(concoord.ConcoordError, match=instead) as refusal:
+        decorate(**members)
+    assert "determinism=" not in str(refusal.value)
+
+
+def test_async_methods_that_never_suspend_work() -> None:
+    @concoord.replicated
+    class Actor:
+        async def _double(self, n: int) -> int:
+            return 2 * n
+
+        async def quadruple(self, n: int) -> int:
+            return await self._double(await self._double(n))
+
+        @concoord.readonly
+        async def nap(self) -> None:
+            await asyncio.sleep(0)
+
+    story = Story(Actor)
+    assert story.call("a", "quadruple", 3) == 12
+    assert "no event loop" in str(story.fails("a", "nap"))

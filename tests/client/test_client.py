@@ -1,0 +1,262 @@
+"""Calls whose callers are cancelled or interrupted after the reply, calls on a closed client, unreadable results."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import queue
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from concoord_ray.client.caller import Caller
+from concoord_ray.client.calls import Encoded, PendingCall, portable, unpack
+from concoord_ray.client.client import Client
+from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
+from concoord_ray.objects import Counter, Lock
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Call, ListObjects, MethodFlag, Outcome, encode_plain
+from concoord_ray.protocol.messages import Reply
+from tests.support.local import local_ensemble
+from tests.support.roles import NoDiscovery, boot
+
+PATIENCE_S = 20.0
+ACQUIRE = Call(1, "acquire", "1", b"")
+
+
+class Answering:
+    """Replaces steps of ``Caller``: answers every call at once, and records cancelled ones."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.answered: queue.Queue[PendingCall] = queue.Queue()
+        self.cancelled: queue.Queue[PendingCall] = queue.Queue()
+        monkeypatch.setattr(Caller, "begin", lambda _, call: self.begin(call))
+        monkeypatch.setattr(Caller, "cancel", lambda _, call: self.cancelled.put(call))
+
+    def begin(self, call: PendingCall) -> None:
+        call.end(Reply(7, 1, Outcome.PLAIN, encode_plain(True)))
+        self.answered.put(call)
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    made = Client(boot(Role.CLIENT), NoDiscovery(), "a test")
+    made.start()
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def answering(monkeypatch: pytest.MonkeyPatch) -> Answering:
+    return Answering(monkeypatch)
+
+
+def test_cancelling_an_await_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
+    async def main() -> None:
+        task = asyncio.create_task(client.call_async(ACQUIRE, flags=MethodFlag.PARKS))
+        await asyncio.sleep(0)
+        call = answering.answered.get(timeout=PATIENCE_S)  # This event loop has not seen the reply yet.
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert answering.cancelled.get(timeout=PATIENCE_S) is call
+
+    asyncio.run(main())
+
+
+def test_interrupting_a_wait_after_its_reply_withdraws_the_call(
+    client: Client, answering: Answering, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait = PendingCall.wait
+
+    def interrupted(call: PendingCall, timeout_s: float = -1) -> bool:
+        assert wait(call, timeout_s)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(PendingCall, "wait", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        client.call(ACQUIRE, flags=MethodFlag.PARKS)
+    assert answering.cancelled.get(timeout=PATIENCE_S) is answering.answered.get()
+
+
+def test_interrupting_the_start_of_a_call_withdraws_it(
+    client: Client, answering: Answering, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = client.begin
+
+    def interrupted(call: PendingCall) -> None:
+        begin(call)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(client, "begin", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        client.call(ACQUIRE, flags=MethodFlag.PARKS)
+    assert answering.cancelled.get(timeout=PATIENCE_S) is answering.answered.get(timeout=PATIENCE_S)
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(client.call_async(ACQUIRE, flags=MethodFlag.PARKS))
+    assert answering.cancelled.get(timeout=PATIENCE_S) is answering.answered.get(timeout=PATIENCE_S)
+
+
+def test_withdrawing_a_call_that_never_began_has_no_effect(client: Client) -> None:
+    never = PendingCall(ACQUIRE, False, MethodFlag.PARKS)
+    client.cancel(never)
+    known = threading.Event()
+    client.on_loop(lambda _: known.set(), None)
+    assert known.wait(PATIENCE_S)
+    assert never.entry is None
+    assert client._thread.is_alive()
+    assert not client.is_closed
+
+
+def test_stopping_a_client_twice_ends_its_thread_without_an_error(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """``close`` does this when Ray is shut down at that moment."""
+    died: list[BaseException | None] = []
+    monkeypatch.setattr(threading, "excepthook", lambda hooked: died.append(hooked.exc_value))
+
+    def end() -> None:
+        client._stop()
+        client._loop.call_soon(client._stop)
+
+    client._loop.call_soon_threadsafe(end)
+    client._thread.join(PATIENCE_S)
+    assert died == []
+    assert client._loop.is_closed()
+
+
+def test_closing_a_coroutine_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
+    async def main() -> None:
+        coroutine = client.call_async(ACQUIRE, flags=MethodFlag.PARKS)
+        coroutine.send(None)
+        call = answering.answered.get(timeout=PATIENCE_S)
+        coroutine.close()
+        assert answering.cancelled.get(timeout=PATIENCE_S) is call
+
+    asyncio.run(main())
+
+
+def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering) -> None:
+    assert client.call(ACQUIRE, flags=MethodFlag.PARKS) is True
+    assert asyncio.run(client.call_async(ACQUIRE, flags=MethodFlag.PARKS)) is True
+    client.close()
+    assert answering.cancelled.empty()
+    assert all(answering.answered.get().is_taken for _ in range(2))
+
+
+def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread may have checked just before that the client is open."""
+    first, second = PendingCall(ListObjects(), True), PendingCall(ListObjects(), True)
+    abandon, is_last = client.caller.abandon, threading.Event()
+
+    def abandoned() -> None:
+        abandon()
+        if is_last.is_set():
+            client.on_loop(client.caller.begin, first)
+        is_last.set()
+
+    monkeypatch.setattr(client.caller, "abandon", abandoned)
+    client.close()
+    client._thread.join(PATIENCE_S)
+    client.on_loop(client.caller.begin, second)
+    for call in (first, second):
+        assert call.wait(PATIENCE_S)
+        with pytest.raises(SessionExpired):
+            call.result()
+
+
+def test_blocking_an_event_loop_logs_one_warning_per_place(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As when two coroutines of an actor both use ``with lock:``."""
+
+    async def hold() -> None:
+        with lock:
+            await asyncio.sleep(0)
+
+    def wait() -> None:
+        with pytest.raises(CallTimeout):
+            lock.acquire.options(timeout=0.15)()
+
+    async def main() -> None:
+        async with lock:
+            with pytest.raises(CallTimeout):
+                lock.acquire.options(timeout=0.15)()
+            for _ in range(2):
+                wait()
+        await hold()
+
+    monkeypatch.setattr("concoord_ray.client.client._LOOP_HELD_UP_S", 0.05)
+    with local_ensemble(monkeypatch) as ensemble:
+        lock = ensemble.make(Lock)
+        asyncio.run(main())
+        with lock:
+            wait()  # Without an event loop.
+    warnings = [record.getMessage() for record in caplog.records]
+    assert len(warnings) == 2
+    assert all("test_client.py" in each and "async with" in each for each in warnings)
+
+
+# Leases.
+
+
+def test_a_session_that_expires_is_replaced_unnoticed_unless_it_held_something(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch) as ensemble:
+        lock, counter = ensemble.make(Lock), ensemble.make(Counter)
+        with lock:
+            counter.increment()
+        ensemble.expire()
+        assert counter.increment() == 2
+        lock.acquire()
+        ensemble.expire()
+        with pytest.raises(SessionExpired):
+            counter.increment()
+        assert counter.increment() == 3
+
+
+def test_the_longest_lease_counts_until_its_block_ends_also_in_a_new_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lease_s() -> int:
+        counter.increment()
+        (session,) = ensemble.executor._sessions.values()
+        return round(session.ttl_ns / 1e9)
+
+    with local_ensemble(monkeypatch, session_ttl_s=10.0) as ensemble:
+        counter = ensemble.make(Counter)
+        with ensemble.client.lease(100):
+            with ensemble.client.lease(50):
+                assert lease_s() == 100
+            ensemble.expire()
+            assert lease_s() == 100
+        assert lease_s() == 10
+
+
+# Results that the caller cannot unpickle.
+
+
+class Stubborn:
+    """Can be pickled but not unpickled."""
+
+    def __init__(self, kind: type[BaseException]) -> None:
+        self.kind = kind
+
+    def __reduce__(self) -> tuple[object, tuple[type[BaseException]]]:
+        return _raise, (self.kind,)
+
+
+def _raise(kind: type[BaseException]) -> None:
+    raise kind("no such thing here")
+
+
+@pytest.mark.parametrize("kind", [ModuleNotFoundError, ValueError, SystemExit, GeneratorExit])
+def test_the_error_for_an_unreadable_result_says_that_the_call_was_executed(kind: type[BaseException]) -> None:
+    """Otherwise the caller might call again."""
+    with pytest.raises(ConcoordError, match=f"was executed.*{kind.__name__}: no such thing here") as raised:
+        unpack(Reply(1, 1, Outcome.VALUE, pickle.dumps(Stubborn(kind))))
+    assert isinstance(raised.value.__cause__, kind)
+
+
+def test_the_error_for_an_unreadable_result_of_a_ref_says_so_too() -> None:
+    on_its_way = pickle.dumps(Encoded(portable(Reply(1, 1, Outcome.VALUE, pickle.dumps(Stubborn(ValueError))))))
+    with pytest.raises(ConcoordError, match="was executed"):
+        pickle.loads(on_its_way)

@@ -1,0 +1,403 @@
+"""The fast path: a connection of its own to the leader, on which a thread makes blocking calls."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from concoord_ray.api import handle
+from concoord_ray.api.handle import Handle
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.fast_path import PATIENCE_S, FastConnection
+from concoord_ray.errors import CallTimeout, OutcomeUnknown
+from concoord_ray.net.connection import FrameParser, frame
+from concoord_ray.net.handshake import ConnectorHandshake
+from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Entry, MethodFlag, Outcome
+from concoord_ray.protocol.messages import Burst, Busy, Leading, NotLeader, Reply, ServiceMessage
+from concoord_ray.roles.wire import encode
+from tests.integration.waiting import until
+from tests.machine.log import calling
+from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
+from tests.support.members import Members, members
+
+ACQUIRE, RELEASE = MethodFlag.PARKS | MethodFlag.TAKES_COMMAND, MethodFlag.GIVES_BACK | MethodFlag.TAKES_COMMAND
+
+
+@pytest.fixture
+def here() -> Iterator[Members]:
+    with members() as made:
+        yield made
+
+
+@pytest.fixture
+def no_collector() -> Iterator[None]:
+    """Keep interrupts out of the finalizers of the members' garbage, where Python would report them as errors."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def fast_path(here: Members) -> FastConnection:
+    """Make calls until there is a fast path, and return it."""
+    counter = here.create(Counter).object_id
+    until_s = time.monotonic() + TEST_PATIENCE_S
+    while (path := here.client._fast_path.connection()) is None:
+        assert time.monotonic() < until_s
+        here.client.call(calling(counter, "getvalue"), readonly=True)
+    return path
+
+
+def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the number of each entry that the fast path answers."""
+    seen: list[int] = []
+    exchange = FastConnection.exchange
+
+    def counted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+        reply = exchange(path, entry, readonly=readonly)
+        seen.append(entry.seq)
+        return reply
+
+    monkeypatch.setattr(FastConnection, "exchange", counted)
+    return seen
+
+
+def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    fast_path(here)
+    seen = exchanges(monkeypatch)
+    counter = here.create(Counter).object_id
+    assert [here.client.call(calling(counter, "increment")) for _ in range(3)] == [1, 2, 3]
+    assert here.client.call(calling(counter, "getvalue"), readonly=True) == 3
+    assert len(seen) == 5
+
+
+def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members) -> None:
+    fast_path(here)
+    counter = here.create(Counter).object_id
+    for _ in range(50):
+        here.client.call(calling(counter, "increment"))
+    (session,) = here.state()._sessions.values()
+    assert len(session.answers) < 5
+
+
+def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
+    fast_path(here)
+    permits = here.create(Semaphore, 100).object_id
+    for _ in range(20):
+        here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
+    until(lambda: not any(session.answers for session in here.state()._sessions.values()))
+
+
+def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
+    here: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The interrupt comes when the result is taken, and the loop hears of it only after calls of two threads."""
+
+    def interrupted(call: PendingCall) -> None:
+        patched.undo()
+        call.result()
+        other = threading.Thread(target=here.client.call, args=(calling(counter, "increment"),))
+        other.start()
+        other.join(TEST_PATIENCE_S)
+        raise KeyboardInterrupt
+
+    fast_path(here)
+    lock, counter = here.create(Lock).object_id, here.create(Counter).object_id
+    with loop_held(here):
+        with monkeypatch.context() as patched:
+            patched.setattr(PendingCall, "result", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
+        here.client.call(calling(counter, "increment"))
+    assert here.client.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
+
+
+@contextlib.contextmanager
+def loop_held(here: Members) -> Iterator[None]:
+    """Keep the client's loop from running; for two seconds at most, since a call that is late needs it."""
+    is_held, may_go_on = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        is_held.set()
+        may_go_on.wait(2.0)
+
+    here.client._loop.call_soon_threadsafe(hold)
+    assert is_held.wait(TEST_PATIENCE_S)
+    try:
+        yield
+    finally:
+        may_go_on.set()
+
+
+def test_a_blocking_call_does_not_overtake_submitted_ones(here: Members) -> None:
+    fast_path(here)
+    counter = here.create(Counter).object_id
+    for n in range(1, 200, 2):
+        submitted = here.client.submit(calling(counter, "increment"))
+        assert here.client.call(calling(counter, "increment")) == n + 1
+        assert submitted.result(TEST_PATIENCE_S) == n
+
+
+def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members) -> None:
+    path = fast_path(here)
+    lock, other = here.create(Lock).object_id, here.another_client()
+    other.call(calling(lock, "acquire"), flags=ACQUIRE)
+    release = threading.Timer(3 * PATIENCE_S, lambda: other.call(calling(lock, "release"), flags=RELEASE))
+    release.start()
+    assert here.client.call(calling(lock, "acquire"), flags=ACQUIRE) is True
+    release.join()
+    assert path.descriptor() >= 0, "it was not to blame"
+    here.client.call(calling(lock, "release"), flags=RELEASE)
+    assert here.client.call(calling(lock, "locked"), readonly=True) is False
+    other.close()
+
+
+@pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
+def test_a_call_times_out_though_the_process_gets_signals_all_the_time(here: Members) -> None:
+    """Each one starts the kernel's timeout for the reply anew."""
+    fast_path(here)
+    lock, other = here.create(Lock).object_id, here.another_client()
+    other.call(calling(lock, "acquire"), flags=ACQUIRE)
+    at_last = threading.Timer(TEST_PATIENCE_S, other.close)
+    at_last.start()
+    before = signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.setitimer(signal.ITIMER_REAL, PATIENCE_S / 4, PATIENCE_S / 4)
+    try:
+        with pytest.raises(CallTimeout):
+            here.client.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=3 * PATIENCE_S)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+        at_last.cancel()
+        other.close()
+
+
+@pytest.mark.parametrize("answer", [Busy(5, 7), NotLeader(1, has_quorum=True)])
+def test_exchange_returns_busy_and_raises_if_the_replica_does_not_lead(answer: ServiceMessage) -> None:
+    """A replica that has lost its leadership may have proposed the entry, which a later leader then executes."""
+    here, there = socket.socketpair()
+    path = FastConnection.__new__(FastConnection)
+    path._sock, path._parser = here, FrameParser(1 << 20)
+    with here, there:
+        earlier = frame(encode(Leading())) + frame(encode(Busy(5, 6)))
+        there.sendall(earlier + frame(encode(answer)))
+        if isinstance(answer, Busy):
+            assert path.exchange(Entry(5, 7, (), b"command"), readonly=False) == answer
+        else:
+            with pytest.raises(ConnectionAbortedError):
+                path.exchange(Entry(5, 7, (), b"command"), readonly=False)
+
+
+def test_exchange_finds_its_reply_in_a_burst_with_late_ones() -> None:
+    here, there = socket.socketpair()
+    path = FastConnection.__new__(FastConnection)
+    path._sock, path._parser = here, FrameParser(1 << 20)
+    late, own = (Reply(5, seq, Outcome.PLAIN, b"") for seq in (6, 7))
+    with here, there:
+        there.sendall(frame(encode(Burst([late, late]))) + frame(encode(Burst([late, own, late]))))
+        assert path.exchange(Entry(5, 7, (), b"command"), readonly=False) == own
+
+
+def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None:
+    """The fast path sends nothing to a replica that has said that it does not lead."""
+    path = fast_path(here)
+    counter = here.create(Counter).object_id
+    here.stop(Role.ACCEPTOR, 0)
+    until_s = time.monotonic() + TEST_PATIENCE_S
+    while here.client.caller.is_led_by(path.leader):
+        assert time.monotonic() < until_s
+        time.sleep(0.01)
+    with pytest.raises(CallTimeout, match="no effect"):
+        here.client.call(calling(counter, "increment"), timeout_s=0.3)
+
+
+def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    counter, opened, may_open = here.create(Counter).object_id, [], threading.Event()
+    shake_hands = FastConnection._shake_hands
+
+    def slowly(path: FastConnection, handshake: ConnectorHandshake) -> None:
+        opened.append(path)
+        may_open.wait(TEST_PATIENCE_S)
+        shake_hands(path, handshake)
+
+    monkeypatch.setattr(FastConnection, "_shake_hands", slowly)
+    for _ in range(50):
+        here.client.call(calling(counter, "getvalue"), readonly=True)
+    assert len(opened) == 1
+    opened.clear()
+    may_open.set()
+    fast_path(here)
+
+
+def test_a_call_replaces_a_fast_path_that_was_closed(here: Members) -> None:
+    path = fast_path(here)
+    counter = here.create(Counter).object_id
+    here.client.call(calling(counter, "increment"))
+    path._sock.shutdown(2)
+    assert here.client.call(calling(counter, "increment")) == 2
+    assert path.descriptor() == -1
+    del path
+    assert fast_path(here).descriptor() >= 0
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_an_interrupted_acquire_leaves_the_lock_free(
+    here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool
+) -> None:
+    fast_path(here)
+    lock = here.create(Lock).object_id
+    interrupt(monkeypatch, is_sent=is_sent)
+    with pytest.raises(KeyboardInterrupt):
+        here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
+    other = here.another_client()
+    assert other.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
+    other.close()
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_an_interrupted_release_frees_the_lock(here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool) -> None:
+    fast_path(here)
+    lock = here.create(Lock).object_id
+    here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
+    interrupt(monkeypatch, is_sent=is_sent)
+    with pytest.raises(KeyboardInterrupt):
+        here.client.call(calling(lock, "release"), flags=RELEASE)
+    other = here.another_client()
+    assert other.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
+    other.close()
+
+
+def interrupt(monkeypatch: pytest.MonkeyPatch, *, is_sent: bool) -> None:
+    """Interrupt the next exchange, as Ctrl-C does: before it, or when its reply has come."""
+    exchange = FastConnection.exchange
+
+    def interrupted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+        monkeypatch.setattr(FastConnection, "exchange", exchange)
+        if is_sent:
+            exchange(path, entry, readonly=readonly)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(FastConnection, "exchange", interrupted)
+
+
+@pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
+@pytest.mark.usefixtures("no_collector")
+def test_interrupts_at_any_moment_leave_no_lock_held(here: Members) -> None:
+    """A signal handler raises, as for Ctrl-C, a few microseconds later each time."""
+
+    class Interrupt(BaseException):
+        pass
+
+    def raise_it(*_: Any) -> None:
+        raise Interrupt
+
+    fast_path(here)
+    lock, other = here.create(Lock).object_id, here.another_client()
+    before = signal.signal(signal.SIGALRM, raise_it)
+    try:
+        for n in range(200):
+            is_taken = False
+            try:
+                signal.setitimer(signal.ITIMER_REAL, 20e-6 + n * 5e-6)
+                is_taken = here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
+                signal.setitimer(signal.ITIMER_REAL, 0)
+            except Interrupt:
+                pass
+            if is_taken:
+                here.client.call(calling(lock, "release"), flags=RELEASE)
+            assert other.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
+            other.call(calling(lock, "release"), flags=RELEASE)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+        other.close()
+
+
+@pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
+@pytest.mark.usefixtures("no_collector")
+def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
+    here: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Interrupt(BaseException):
+        pass
+
+    def raise_it(*_: Any) -> None:
+        raise Interrupt
+
+    def free() -> Any:
+        return here.client.call(calling(info.object_id, "value"), readonly=True)
+
+    fast_path(here)
+    info = here.create(Semaphore, 2)
+    attachment = SimpleNamespace(client=here.client, plan=SimpleNamespace(ensemble=here.ensemble))
+    monkeypatch.setattr(handle, "attachment_to", lambda *_: attachment)
+    semaphore: Handle[Semaphore] = Handle("here", here.ensemble, info)
+    seen = exchanges(monkeypatch)
+    with semaphore:
+        assert free() == 1
+    assert len(seen) == 3
+    assert free() == 2
+    before = signal.signal(signal.SIGALRM, raise_it)
+    try:
+        for n in range(300):
+            with contextlib.suppress(Interrupt):
+                signal.setitimer(signal.ITIMER_REAL, 20e-6 + n * 5e-6)
+                with semaphore:
+                    pass
+                signal.setitimer(signal.ITIMER_REAL, 0)
+            until_s = time.monotonic() + TEST_PATIENCE_S
+            while (left := free()) != 2:
+                assert left < 2
+                assert time.monotonic() < until_s
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+    time.sleep(0.2)  # A second release would come with the client's next tick.
+    assert free() == 2
+
+
+def test_finalizers_can_make_calls(here: Members) -> None:
+    """The garbage collector runs them on any thread, also while another call is numbered or the client's loop runs."""
+    counter = here.create(Counter).object_id
+    ended: list[int] = []
+    clients_threads = (threading.current_thread(), here.client._thread)
+
+    class Resource:
+        def __init__(self) -> None:
+            self.itself = self
+
+        def __del__(self) -> None:
+            if (
+                threading.current_thread() in clients_threads
+            ):  # Not on the members' threads, which stand for other processes.
+                with contextlib.suppress(OutcomeUnknown):  # On the client's own thread, which cannot wait for itself.
+                    here.client.call(calling(counter, "increment"))
+            ended.append(1)
+
+    before = gc.get_threshold()
+    gc.set_threshold(7, 2, 2)
+    try:
+        for _ in range(300):
+            Resource()
+            here.client.call(calling(counter, "getvalue"), readonly=True)
+    finally:
+        gc.set_threshold(*before)
+    gc.collect()
+    assert len(ended) == 300
+
+
+def test_the_clients_descriptors_include_the_fast_path(here: Members) -> None:
+    path = fast_path(here)
+    assert path.descriptor() in here.client.descriptors()
+    assert os.fstat(path.descriptor())

@@ -1,0 +1,122 @@
+"""The gateway as a mailbox: results meet their tasks, orphans are given up, and an unused gateway retires."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import msgspec
+import pytest
+
+from concoord_ray.client import gateway as gateway_module
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.gateway import GatewayRole
+from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.net.handshake import Address
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import PLAIN, MethodFlag, encode_plain
+from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, gateway_index
+from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
+from tests.client.test_caller import Process, acquire
+from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
+
+pytestmark = pytest.mark.usefixtures("sent")
+
+PATIENCE_S = 10.0
+LONG_S = 1000.0
+CLIENT, OTHER = Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)
+FIVE = Result(PLAIN, encode_plain(5))
+
+
+def gateway(*clients: Member, meant_for: str = "here") -> GatewayRole:
+    about = msgspec.structs.replace(boot(Role.GATEWAY), index=gateway_index(meant_for))
+    made = GatewayRole(about, HostInfo("127.0.0.1", "here", 1), NoDiscovery())
+    for client in clients:
+        made.connected(client)
+    return made
+
+
+async def collecting(where: GatewayRole, key: str) -> asyncio.Task[Any]:
+    task = asyncio.create_task(where.collect(key))
+    await asyncio.sleep(0)
+    return task
+
+
+def test_a_result_reaches_early_late_and_repeated_tasks_until_its_ref_has_resolved() -> None:
+    async def main() -> None:
+        one = gateway(CLIENT)
+        early = await collecting(one, "a")
+        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+        assert [await early, await one.collect("b"), await one.collect("a")] == [5, 5, 5]
+        one.receive(CLIENT, [RefUpdate([], ["a", "b"])])
+        assert not one._mailboxes
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+
+def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
+    async def main() -> None:
+        one = gateway(CLIENT, OTHER)
+        claimed, unclaimed, orphan = [await collecting(one, key) for key in "abc"]
+        one.receive(CLIENT, [RefUpdate(["a"], [])])
+        one.receive(OTHER, [RefUpdate(["c"], [])])
+        one.disconnected(OTHER)
+        one.tick(time.monotonic() + LONG_S)
+        with pytest.raises(OutcomeUnknown):
+            await orphan
+        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+        assert [await claimed, await unclaimed] == [5, 5]
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+
+def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        one = gateway(CLIENT)
+        waiting = await collecting(one, "a")
+        one.receive(CLIENT, [Post("b", FIVE)])
+        await one.leave()
+        assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
+        assert await one.collect("b") == 5
+        for early_or_late in (waiting, one.collect("c")):
+            with pytest.raises(OutcomeUnknown):
+                await early_or_late
+
+    monkeypatch.setattr(gateway_module, "CLOSE_TIMEOUT_S", 0.01)
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+
+@pytest.mark.parametrize(
+    ("replica_on", "meant_for", "retires"), [("there", "here", True), ("here", "here", False), ("here", "there", True)]
+)
+def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
+    sent: Sent, monkeypatch: pytest.MonkeyPatch, replica_on: str, meant_for: str, retires: bool
+) -> None:
+    one = gateway(CLIENT, meant_for=meant_for)
+    monkeypatch.setattr(one.node, "aim", lambda *_: None)
+    one.node.learn(LEADER, Directory((MemberReport(LEADER, Address("127.0.0.1", 1), replica_on, 1),)))
+    one.tick(time.monotonic() + LONG_S)
+    assert not one.has_retired.is_set()
+    one.disconnected(CLIENT)
+    one.tick(time.monotonic() + 2 * LONG_S)
+    one.connected(OTHER)
+    assert one.has_retired.is_set() is retires
+    assert ((OTHER, Serving()) not in sent) is retires
+
+
+def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(sent: Sent) -> None:
+    def posts_to_new_gateway() -> list[Post]:
+        process.caller.disconnected(GATEWAY)
+        process.caller.receive(GATEWAY, [Serving()])
+        return [message for _, message in process.taken() if isinstance(message, Post)]
+
+    process, call = Process(sent), PendingCall(acquire("1"), flags=MethodFlag.PARKS)
+    process.caller.gateway.add("a", call)
+    process.caller.begin(call)
+    process.answer(1, 5)
+    assert posts_to_new_gateway() == posts_to_new_gateway() == [Post("a", FIVE)]
+    process.caller.gateway.resolved.append("a")
+    process.look()
+    assert (GATEWAY, RefUpdate([], ["a"])) in process.taken()
+    assert posts_to_new_gateway() == []

@@ -1,0 +1,143 @@
+"""Methods that run in the caller's process: ``with`` blocks over several locks, or with arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from concoord_ray import MultiLock
+from concoord_ray.api.handle import Handle
+from concoord_ray.client.blocks import IN_CALLER
+from concoord_ray.errors import CallTimeout
+from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore
+from concoord_ray.runtime.methods import OnlyByHandle
+from tests.machine.log import calling
+from tests.support.local import LocalEnsemble, local_ensemble
+
+
+@pytest.fixture
+def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+    with local_ensemble(monkeypatch) as made:
+        yield made
+
+
+def holders(thing: Handle[Any]) -> list[str | None]:
+    return [holder.name for holder in thing.inspect().holders]
+
+
+@pytest.mark.parametrize("mode", ["read", "write"])
+def test_rwlock_is_held_during_the_with_block(ensemble: LocalEnsemble, mode: str) -> None:
+    lock = ensemble.make(RWLock)
+    with getattr(lock, mode)(name="me") as held:
+        assert held is True
+        assert holders(lock) == ["me"]
+        assert ensemble.elsewhere(calling(lock._info.object_id, "acquire_write", blocking=False)) is False
+    assert holders(lock) == []
+
+    async def again() -> None:
+        async with getattr(lock, mode)():
+            assert holders(lock) == [None]
+
+    asyncio.run(again())
+    assert holders(lock) == []
+
+
+def test_rwlock_read_can_be_entered_again(ensemble: LocalEnsemble) -> None:
+    lock = ensemble.make(RWLock)
+    reading = lock.read()
+    for _ in range(2):
+        with reading:
+            assert holders(lock) == [None]
+
+
+def test_semaphore_holding_takes_permits_under_a_name(ensemble: LocalEnsemble) -> None:
+    permits = ensemble.make(Semaphore, 3)
+    with permits.holding(timeout=5, n=2, name="me"):
+        assert holders(permits) == ["me"]
+        assert permits.value() == 1
+    assert holders(permits) == []
+    assert permits.value() == 3
+
+
+@pytest.mark.parametrize("cls", [Lock, RLock])
+def test_lock_holding_takes_a_name_and_a_timeout(ensemble: LocalEnsemble, cls: type) -> None:
+    lock = ensemble.make(cls)
+    with lock.holding(timeout=5, name="me", linger=3) as token:
+        assert holders(lock) == ["me"]
+        assert lock.inspect().holders[0].token == token
+    assert ensemble.elsewhere(calling(lock._info.object_id, "acquire")) is True
+    with pytest.raises(CallTimeout), lock.holding(timeout=0.01):
+        raise AssertionError("another process holds it")
+    assert lock.inspect().waiting == ()
+    assert holders(lock) == [None]
+
+
+def test_multilock_holds_all_locks_during_the_with_block(ensemble: LocalEnsemble) -> None:
+    one, two = ensemble.make(Lock), ensemble.make(RLock)
+    both: MultiLock = pickle.loads(pickle.dumps(MultiLock([one, two])))
+    with both as token:
+        assert [each.inspect().holders[0].token for each in (one, two)] == [token, token]
+    assert [one.locked(), two.locked()] == [False, False]
+
+    async def again() -> None:
+        async with both:
+            assert one.locked()
+        assert await both.acquire.aio(name="me") is True
+        assert holders(two) == ["me"]
+        await both.release.aio()
+
+    asyncio.run(again())
+    assert [one.locked(), two.locked()] == [False, False]
+
+
+def test_multilock_can_be_acquired_without_a_with_block(ensemble: LocalEnsemble) -> None:
+    one, two = ensemble.make(Lock), ensemble.make(Lock)
+    both = MultiLock([one, two])
+    assert both.acquire() is True
+    assert both.acquire(blocking=False) is False
+    both.release()
+    token = both.acquire_fenced()
+    one.force_release()
+    with pytest.raises(RuntimeError, match="1 of 2 locks"):
+        both.release(token)
+    assert not two.locked()
+    assert ensemble.elsewhere(calling(two._info.object_id, "acquire")) is True
+    with pytest.raises(CallTimeout):
+        both.acquire.options(timeout=0.01)()
+
+
+@pytest.mark.parametrize(("locks", "error"), [([], ValueError), ("ledger", TypeError)])
+def test_multilock_refuses_an_empty_list_and_a_string(locks: Any, error: type[Exception]) -> None:
+    with pytest.raises(error, match="MultiLock"):
+        MultiLock(locks)
+
+
+def test_multilock_refuses_a_handle_that_is_no_lock(ensemble: LocalEnsemble) -> None:
+    with pytest.raises(TypeError, match="not <concoord handle RWLock"):
+        MultiLock([ensemble.make(Lock), ensemble.make(RWLock)])
+
+
+def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEnsemble) -> None:
+    election = ensemble.make(Election)
+    with election.leading(name="scheduler") as token:
+        leader = election.leader()
+        assert (leader.name, leader.token) == ("scheduler", token)
+    assert election.leader() is None
+
+
+def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
+    reading = ensemble.make(RWLock).read
+    for refused in (reading.remote, reading.aio):
+        with pytest.raises(TypeError, match="use acquire_read and release_read"):
+            refused()
+
+
+def test_methods_that_run_in_the_caller_need_a_handle() -> None:
+    found = {name for cls in (Election, Lock, RWLock, Semaphore) for name in vars(cls) if name in IN_CALLER}
+    assert found | {"wait_for", "watch"} == set(IN_CALLER)
+    with pytest.raises(OnlyByHandle):
+        RWLock().read()

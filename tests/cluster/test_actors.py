@@ -1,0 +1,64 @@
+"""The actors around roles: what they import, how they find the first view, and members that Ray cannot reach."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+import ray
+
+from concoord_ray.cluster import actors, records
+from concoord_ray.cluster.records import Plan
+from concoord_ray.config import Config
+from concoord_ray.paxos.messages import Role, View
+
+
+class _Actor:
+    class describe:  # noqa: N801
+        @staticmethod
+        def remote() -> str:
+            return "a ref"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ray.exceptions.ActorDiedError(),
+        ray.exceptions.ActorUnavailableError("it is restarting", None),
+        ray.exceptions.ActorUnschedulableError("its node is gone"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_describe_leaves_out_members_that_ray_cannot_reach(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    def get(_: Any) -> Any:
+        raise error
+
+    monkeypatch.setattr(ray, "get_actor", lambda *_, **__: _Actor())
+    monkeypatch.setattr(ray, "wait", lambda refs, **_: (refs, []))
+    monkeypatch.setattr(ray, "get", get)
+    plan = Plan("default", "an id", b"secret", Config())
+    assert actors.describe(plan, [(Role.ACCEPTOR, 0)]) == ({}, {})
+
+
+def test_acceptors_and_registries_import_neither_the_state_machine_nor_the_client() -> None:
+    modules = "concoord_ray.cluster.actors, concoord_ray.roles.acceptor, concoord_ray.roles.registry"
+    code = f"import sys, {modules}; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
+    assert not {"concoord_ray.machine.state_machine", "concoord_ray.pickling.values", "concoord_ray.client"} & set(
+        imported
+    )
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_announced: bool) -> None:
+    view = View(0, (), ())
+    answers = iter((None, view))
+    monkeypatch.setattr(records, "find_valid_view", lambda _: next(answers))
+    monkeypatch.setattr(actors, "_VIEW_POLL_S", 3600.0 if is_announced else 0.01)
+    discovery = actors.RayDiscovery(Plan("default", "an id", b"secret", Config()).boot(Role.ACCEPTOR, 0))
+    if is_announced:
+        discovery.view_announced.set()
+    assert asyncio.run(asyncio.wait_for(discovery.view(), 30)) == view

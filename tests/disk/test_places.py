@@ -1,0 +1,94 @@
+"""The choice of a member's data directory while other processes have locked some."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from concoord_ray.disk.durable import retire_data
+from concoord_ray.disk.files import DirectoryLock, open_furthest, places_of, taken
+from concoord_ray.errors import StorageFailed
+from concoord_ray.paxos.messages import Role
+
+
+class Kept:
+    """A locked directory. Its file ``reach`` tells how far its data go."""
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        self._lock = DirectoryLock(directory)
+        self.reach = int((directory / "reach").read_text()) if (directory / "reach").exists() else -1
+
+    def come_to(self, reach: int) -> None:
+        (self.directory / "reach").write_text(str(reach))
+
+    def close(self) -> None:
+        self._lock.release()
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Path:
+    return tmp_path / "acceptor-1"
+
+
+def opened(own: Path, *, come_to: int | None = None) -> Kept:
+    found = open_furthest(own, Kept, patience_s=0.0)
+    if come_to is not None:
+        found.come_to(come_to)
+    return found
+
+
+def test_the_first_directory_has_the_members_name(own: Path) -> None:
+    assert opened(own).directory == own
+
+
+def test_locked_directories_are_skipped(own: Path) -> None:
+    first = opened(own, come_to=4)
+    second = opened(own)
+    assert second.directory == own.with_name("acceptor-1.2")
+    assert second.reach == -1
+    assert taken(own, second.directory) == [own]
+    assert opened(own).directory == own.with_name("acceptor-1.3")
+    first.close()
+    assert taken(own, second.directory) == [own.with_name("acceptor-1.3")]
+
+
+@pytest.mark.parametrize(("first", "second", "chosen"), [(4, -1, 1), (4, 5, 2), (5, 4, 1), (4, 4, 2)])
+def test_the_unlocked_directory_with_the_newest_data_is_opened(own: Path, first: int, second: int, chosen: int) -> None:
+    both = [opened(own, come_to=first), opened(own, come_to=second)]
+    for each in both:
+        each.close()
+    assert opened(own).directory == places_of(own)[chosen - 1].directory
+    assert not taken(own, places_of(own)[chosen - 1].directory)  # The others are unlocked again.
+
+
+def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:
+    def fail(_: Path) -> Kept:
+        raise StorageFailed("broken")
+
+    with pytest.raises(StorageFailed):
+        open_furthest(own, fail)
+    assert [place.number for place in places_of(own)] == [1]
+
+
+def test_directories_of_other_members_and_set_aside_ones_are_ignored(own: Path) -> None:
+    for name in ("acceptor-1.corrupt-1", "acceptor-10", "acceptor-1.2"):
+        own.with_name(name).mkdir()
+    assert [place.directory.name for place in places_of(own)] == ["acceptor-1", "acceptor-1.2"]
+
+
+def test_data_of_former_members_are_set_aside_and_do_not_pile_up(tmp_path: Path) -> None:
+    for index in range(0, 3000, 100):
+        (tmp_path / f"acceptor-{index}").mkdir()
+    (tmp_path / "replica-100").mkdir()
+    in_use = DirectoryLock(tmp_path / "acceptor-0")
+    retire_data(tmp_path, Role.ACCEPTOR, range(2900))
+    in_use.release()
+    assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {
+        "acceptor-0",
+        "acceptor-2900",
+        "replica-100",
+    }
+    assert 0 < len(list(tmp_path.glob("*.retired-1"))) < 20

@@ -1,0 +1,413 @@
+"""User code that crashes, hangs, diverges or cannot be loaded, in real executor processes: it costs one object."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import importlib
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
+from concoord_ray.objects import Counter, Lock, Map, Queue
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime.methods import readonly, when
+from tests.integration.waiting import until
+from tests.machine.log import Handle, calling
+from tests.support.members import PATIENCE_S, Members, members
+
+QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
+SLOW = pytest.mark.slow
+
+
+def strike(bug: str) -> bool:
+    if bug == "crash":
+        ctypes.string_at(0)
+    if bug == "exit":
+        os._exit(3)
+    if bug == "native hang":
+        sum(range(1 << 62))  # It never releases the interpreter lock.
+    while bug == "hang":
+        pass
+    return False
+
+
+class Buggy:
+    """Has a bug wherever it is told to."""
+
+    def __init__(self, bug: str = "") -> None:
+        self.total, self.bugs = 0, {"": ""}
+        strike(bug)
+
+    def add(self, bug: str = "", *_: Any) -> int:
+        self.total += 1
+        strike(bug)
+        return self.total
+
+    @readonly
+    def read(self, bug: str = "") -> int:
+        strike(bug)
+        return self.total
+
+    def arm(self, where: str, bug: str = "crash") -> None:
+        self.bugs[where] = bug
+
+    @when(lambda self: strike(self.bugs.get("guard", "")))
+    def wait(self) -> None: ...
+
+    def litter(self) -> None:
+        """Leave a cycle with a deadly finalizer to the garbage collector."""
+        garbage: Any = Buggy()
+        garbage.itself, garbage.bugs["del"] = garbage, "crash"
+
+    def misbehave(self, how: str) -> None:
+        if how == "collect":
+            self.litter()
+            gc.collect()
+        elif how == "signal":
+            os.kill(0, signal.SIGTERM)
+        elif os.fork() == 0:
+            sys.exit(0)
+
+    def use_library(self, name: str) -> int:
+        self.total += getattr(importlib.import_module("renamed_library"), name)(1).n
+        return self.total
+
+    def churn(self) -> int:
+        return len([[each] for each in range(300_000)])
+
+    def diverge(self, keeps: bool) -> int:
+        self.total += os.getpid() * keeps
+        return os.getpid()
+
+    def drain(self, size: int) -> bytes:
+        self.total = -1
+        return bytes(size)
+
+    def __repr__(self) -> str:
+        return str(strike(self.bugs.get("repr", "")))
+
+    def __getstate__(self) -> Any:
+        strike(self.bugs.get("getstate", ""))
+        return vars(self)
+
+    def __del__(self) -> None:
+        strike(self.bugs.get("del", ""))
+
+
+def call(here: Members, object_id: int, method: str, *args: Any, **kwargs: Any) -> Any:
+    command = calling(object_id, method, *args, **kwargs)
+    return here.client.call(command, readonly=method == "read", timeout_s=3 * PATIENCE_S)
+
+
+def quarantined(here: Members) -> list[set[int]]:
+    """Return the quarantined objects of each replica."""
+    reports = [each for each in here.directory().members if each.member.role is Role.REPLICA]
+    return [{each.object_id for each in report.quarantined} for report in reports]
+
+
+@contextlib.contextmanager
+def others_unharmed(here: Members) -> Iterator[None]:
+    """Check that a counter, the holder of a lock and its waiter outlive the block."""
+    counter, lock = here.create(Counter, 41).object_id, here.create(Lock).object_id
+    call(here, lock, "acquire")
+    waiter = here.client.submit(calling(lock, "acquire", owner="another"))
+    until(lambda: call(here, lock, "inspect").waiting)
+    yield
+    assert call(here, counter, "increment") == 42
+    assert not waiter.done()
+    call(here, lock, "release")
+    assert waiter.result(PATIENCE_S) is True
+
+
+@pytest.fixture(scope="module", params=[1, pytest.param(3, marks=SLOW)], ids="{} replicas".format)
+def shared(request: pytest.FixtureRequest) -> Iterator[Members]:
+    with members(replicas=request.param, method_timeout_s=3.0, max_frame_bytes=1 << 20, **QUICK) as made:
+        yield made
+
+
+@pytest.fixture
+def here(shared: Members) -> Iterator[Members]:
+    with others_unharmed(shared):
+        yield shared
+
+
+@pytest.mark.parametrize(
+    ("method", "bug", "cause"),
+    [
+        ("add", "crash", "Segmentation fault"),
+        ("read", "crash", "Segmentation fault"),
+        ("add", "exit", "ended its process"),
+        pytest.param("add", "native hang", "method_timeout_s=3", marks=SLOW),
+        pytest.param("read", "hang", "method_timeout_s=3", marks=SLOW),
+    ],
+)
+def test_a_bad_method_is_undone_and_its_object_resumed(here: Members, method: str, bug: str, cause: str) -> None:
+    bad = here.create(Buggy).object_id
+    assert call(here, bad, "add") == 1
+    with pytest.raises(Quarantined, match=rf"Buggy\.{method} .*{cause}.*upgrade.*resume.*delete"):
+        call(here, bad, method, bug)
+    with pytest.raises(Quarantined):
+        call(here, bad, "add")
+    until(lambda: all(bad in each for each in quarantined(here)))
+    here.client.call(Resume(bad))
+    assert call(here, bad, "add") == 2
+    until(lambda: not any(bad in each for each in quarantined(here)))
+
+
+def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
+    bad = here.create(Buggy).object_id
+    futures = [here.client.submit(calling(bad, "add", "crash" * (number == 20))) for number in range(40)]
+    answered = [future.result() for future in futures if future.exception(PATIENCE_S) is None]
+    here.client.call(Resume(bad))
+    assert answered == list(range(1, 21))
+    assert call(here, bad, "read") == 20
+
+
+def test_objects_that_share_state_are_quarantined_together_and_keep_their_holders(here: Members) -> None:
+    bad, lock, passing = (here.create(cls).object_id for cls in (Buggy, Lock, Counter))
+    call(here, bad, "add", "", Handle(lock, here.ensemble))
+    call(here, lock, "acquire")
+    with pytest.raises(Quarantined):
+        call(here, bad, "add", "crash", Handle(passing, here.ensemble))
+    with pytest.raises(Quarantined, match="share state"):
+        call(here, lock, "locked")
+    assert call(here, passing, "increment") == 1
+    here.client.call(Resume(lock))
+    assert (call(here, lock, "locked"), call(here, bad, "read")) == (True, 1)
+
+
+def test_a_constructor_that_crashes_creates_nothing(here: Members) -> None:
+    with pytest.raises(Quarantined, match=r"Buggy\.__init__ crashed.*nothing has changed"):
+        here.create(Buggy, "crash", name="never")
+    with pytest.raises(NoSuchObject):
+        here.client.call(Lookup("never"), readonly=True)
+
+
+def test_a_guard_that_crashes_fails_its_waiter(here: Members) -> None:
+    bad = here.create(Buggy).object_id
+    waiter = here.client.submit(calling(bad, "wait"))
+    for each in (here.client.submit(calling(bad, "arm", "guard")), waiter):
+        with pytest.raises(Quarantined, match=r"the guard of Buggy\.wait crashed"):
+            each.result(PATIENCE_S)
+
+
+def test_a_repr_that_crashes_quarantines(here: Members) -> None:
+    bad = here.create(Buggy, name="shown").object_id
+    call(here, bad, "arm", "repr")
+    assert b"quarantined" in here.client.call(DescribeObject("shown", 1), readonly=True)
+    with pytest.raises(Quarantined, match="__repr__"):
+        call(here, bad, "add")
+
+
+def test_an_object_whose_finalizer_crashes_can_be_deleted(here: Members) -> None:
+    bad = here.create(Buggy).object_id
+    call(here, bad, "arm", "del")
+    here.client.call(Delete(bad))
+    with pytest.raises(NoSuchObject):
+        call(here, bad, "add")
+
+
+def test_the_method_that_collects_deadly_garbage_is_not_blamed(here: Members) -> None:
+    call(here, here.create(Buggy).object_id, "litter")
+    assert call(here, here.create(Buggy).object_id, "churn") == 300_000
+
+
+@pytest.mark.parametrize("how", ["collect", "signal", "fork"])
+def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Members, how: str) -> None:
+    with pytest.raises(Quarantined) if how == "collect" else contextlib.nullcontext():
+        call(here, here.create(Buggy).object_id, "misbehave", how)
+    counter = here.create(Counter).object_id
+    assert [call(here, counter, "increment") for _ in range(5)] == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("victim", ["_executor", "_standby"])
+def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: str) -> None:
+    counter, supervisor = here.create(Counter).object_id, here.roles[Role.REPLICA, 0]._supervisor
+    for number in range(1, 4):
+        process = until(lambda: supervisor._standby and getattr(supervisor, victim))
+        with contextlib.suppress(ProcessLookupError):  # The standby has just been renewed.
+            os.kill(process.pid, signal.SIGKILL)
+        until(lambda: not process.is_open)  # noqa: B023
+        assert call(here, counter, "increment") == number
+
+
+def test_a_result_that_is_too_large_says_that_the_method_ran(here: Members) -> None:
+    rows = here.create(Buggy).object_id
+    with pytest.raises(ResultTooLarge, match="was executed, and its changes stay"):
+        call(here, rows, "drain", 2 << 20)
+    assert call(here, rows, "read") == -1
+
+
+@SLOW
+def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
+    with members(**QUICK) as here, others_unharmed(here):
+        bad = here.create(Buggy).object_id
+        call(here, bad, "arm", "getstate")
+        with pytest.raises(SnapshotFailed, match="crashed"):
+            here.state()
+        assert [each.object_id for each in here.state().quarantined] == [bad]
+
+
+@SLOW
+@pytest.mark.parametrize("keeps", [True, False], ids=["state", "replies"])
+def test_divergence_without_a_majority_quarantines_one_object_of_the_class(keeps: bool) -> None:
+    with members(replicas=3, digest_interval_slots=20) as here, others_unharmed(here):
+        bad, sibling = here.create(Buggy).object_id, here.create(Buggy).object_id
+        until(lambda: min(here.applied_slots()))
+        told = call(here, bad, "diverge", keeps)
+        until(lambda: call(here, sibling, "add") and quarantined(here) == [{bad}] * 3)
+        with pytest.raises(Quarantined, match=r"Buggy\.diverge is not deterministic"):
+            call(here, bad, "add")
+        here.client.call(Resume(bad))
+        for index in range(3):
+            assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told * keeps
+
+
+# A library changes between two starts.
+
+
+class Library:
+    """An installed module with one class, which can be renamed."""
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / "renamed_library.py"
+        self.release("Row")
+        self.row: Any = importlib.import_module(self._file.stem).Row
+
+    def release(self, name: str, bug: str = "pass") -> None:
+        self._file.write_text(
+            f"import os\nclass {name}:\n    def __init__(self, n): self.n = n\n"
+            f"    def __setstate__(self, state): {bug}; vars(self).update(state)\n"
+            "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(1)\n"
+            f"def pooled(n): return pool.submit({name}, n).result()\n"
+            f"def scaled(n): return {name}(n * {len(name)})\n"
+        )
+
+
+@pytest.fixture
+def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Library]:
+    (folder := tmp_path / "site-packages").mkdir()
+    monkeypatch.syspath_prepend(folder)
+    yield Library(folder)
+    del sys.modules["renamed_library"]
+
+
+def restart(here: Members) -> None:
+    for step in (here.stop, here.start):
+        for index in range(here.config.replicas):
+            step(Role.REPLICA, index)
+
+
+def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: Library) -> None:
+    library.release("Renamed")
+    with members(**QUICK) as here:
+        rows = here.create(Map).object_id
+        with pytest.raises(ModuleNotFoundError, match=r"renamed_library.*not executed"):
+            call(here, rows, "set", "a", library.row(1))
+        library.release("Row")
+        restart(here)
+        assert call(here, rows, "keys") == [], "the replay has executed a call that was refused"
+
+
+@SLOW
+@pytest.mark.parametrize(("is_saved", "replicas"), [(False, 1), (False, 3), (True, 3)])
+@pytest.mark.parametrize(
+    "release", [("Renamed",), ("Row", "os.abort()"), ("Row", "1 / 0")], ids=["renamed", "crashes", "raises"]
+)
+def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
+    library: Library, tmp_path: Path, release: tuple[str, ...], is_saved: bool, replicas: int
+) -> None:
+    with members(replicas=replicas, storage=str(tmp_path / "data"), **QUICK) as here, others_unharmed(here):
+        jobs, counter = here.create(Queue).object_id, here.create(Counter).object_id
+        for number in range(2):
+            call(here, jobs, "put", library.row(number))
+        if is_saved:
+            here.state()
+        assert call(here, jobs, "get").n == 0
+        call(here, jobs, "put", Handle(counter, here.ensemble))
+        made = here.create(Map, {"a": library.row(7)}, name="made").object_id
+        assert call(here, counter, "increment") == 1
+        library.release(*release)
+        restart(here)
+        for each in (jobs, counter, made):
+            with pytest.raises(Quarantined):
+                call(here, each, "qsize")
+        with pytest.raises(Quarantined, match="stays quarantined"):
+            here.client.call(Resume(jobs))
+        library.release("Row")
+        restart(here)
+        here.client.call(Resume(jobs))
+        here.client.call(Resume(made))
+        assert (call(here, jobs, "get").n, call(here, jobs, "qsize")) == (1, 1)
+        assert (call(here, counter, "increment"), call(here, made, "get", "a").n) == (2, 7)
+        assert here.state().quarantine_state == b""
+
+
+@SLOW
+def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Library) -> None:
+    with members(**QUICK) as here:
+        rows = here.create(Map).object_id
+        for key, value in (("a", 1), ("b", library.row(2)), ("c", 3)):
+            call(here, rows, "set", key, value)
+        library.release("Renamed")
+        restart(here)
+        with pytest.raises(Quarantined, match=r"2 answered calls.*renamed_library.*discard_calls"):
+            here.client.call(Resume(rows))
+        assert here.client.call(DiscardCalls(rows)) == 2
+        here.client.call(Resume(rows))
+        assert call(here, rows, "keys") == ["a"]
+
+
+@SLOW
+def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object(library: Library) -> None:
+    with members(**QUICK) as here:
+        with pytest.raises(TypeError):
+            here.create(Map, library.row(0), name="rows")
+        rows = here.create(Map, {"a": library.row(1)}, name="rows").object_id
+        counter, stored, lock = (here.create(cls).object_id for cls in (Counter, Lock, Lock))
+        call(here, rows, "set", "b", [Handle(each, here.ensemble) for each in (counter, stored)])
+        call(here, counter, "increment", 5)
+        token = [call(here, each, "acquire_fenced") for each in (stored, lock)][-1]
+        library.release("Renamed")
+        restart(here)
+        assert call(here, lock, "inspect").holders[0].token == token
+        here.client.call(Delete(rows))
+        library.release("Row")
+        restart(here)
+        here.client.call(Resume(counter))
+        assert call(here, counter, "increment") == 6
+
+
+@SLOW
+@pytest.mark.usefixtures("library")
+def test_the_threads_of_a_library_work_after_a_rollback() -> None:
+    with members(**QUICK) as here:
+        pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
+        assert call(here, pooled, "use_library", "pooled") == 1
+        until(lambda: here.roles[Role.REPLICA, 0]._supervisor._lacks_threads)
+        with pytest.raises(Quarantined):
+            call(here, bad, "add", "crash")
+        assert call(here, pooled, "use_library", "pooled") == 2
+
+
+@SLOW
+def test_a_library_with_other_results_does_not_change_the_past(library: Library, tmp_path: Path) -> None:
+    with members(replicas=3, storage=str(tmp_path / "data"), **QUICK) as here:
+        user = here.create(Buggy).object_id
+        assert call(here, user, "use_library", "scaled") == 3
+        slot, roles = max(here.applied_slots()), [here.roles[Role.REPLICA, index] for index in range(3)]
+        until(lambda: all(role._service.replica.learner.first_slot >= slot for role in roles))
+        call(here, user, "add")  # The acceptor has heard of the truncation.
+        library.release("Renamed")
+        restart(here)
+        assert call(here, user, "read") == 4

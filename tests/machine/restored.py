@@ -1,0 +1,55 @@
+"""A log whose second executor is restored from snapshots of the first."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.protocol.commands import Batch, Entry, encode_message
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.results import Applied
+from tests.machine.log import Log, describe
+
+
+class RestoredLog(Log):
+    """``restore`` replaces the second executor by one restored from a snapshot of the first. Both must go on alike."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.batches: list[bytes] = []
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, applied_below=0))
+        outcomes = []
+        for executor in self.executors:
+            executor.apply(len(self.batches), batch)
+            outcomes.append(executor.take_applied())
+        self.batches.append(batch)
+        self.applied, other = outcomes
+        assert comparable(self.applied.replies) == comparable(other.replies)
+        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": [], "has_user_code": False}  # No state.
+        assert replace(self.applied, **local) == replace(other, **local)
+        return self.applied.replies
+
+    def restore(self) -> Applied:
+        self.executors[1] = StateMachine("here")
+        self.executors[1].restore(self.executors[0].snapshot())
+        assert self.executors[1].unreadable == {}
+        return self.executors[1].take_applied()
+
+
+class AlwaysRestoredLog(RestoredLog):
+    """Restores the second executor before every slot."""
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        self.restore()
+        return super().decide(*entries)
+
+
+def comparable(replies: list[Reply]) -> list[tuple[int, int, str]]:
+    """Return replies in a form that can be compared: their bytes differ, since tracebacks are not kept in snapshots,
+    and shared values are pickled differently.
+    """
+    return [(reply.session, reply.seq, describe(reply)) for reply in replies]

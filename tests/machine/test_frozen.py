@@ -1,0 +1,186 @@
+"""Frozen groups. The first executor has the group in memory; the second has only its bytes, and must do the same."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from concoord_ray.errors import StorageError
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Condition, Counter, Lock, Map, Queue
+from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.store.table import refuse
+from tests.machine.log import Handle, calling, creation, refused, result
+from tests.machine.restored import RestoredLog
+from tests.pickling.releases import Load
+from tests.store.test_upgrade import FIRST, SECOND, double
+
+ANSWER = refuse(StorageError("frozen"))
+
+
+class FreezingLog(RestoredLog):
+    def freeze(self, object_id: int) -> list[Reply]:
+        first, second = self.executors
+        second.restore(first.snapshot(), skip=[object_id])
+        second.take_applied()
+        assert tuple(second.unreadable) == first._objects.group_of(object_id)
+        for executor in self.executors:
+            executor.freeze(object_id, ANSWER)
+        assert second.unreadable == {}
+        return self.decide()
+
+    def thaw(self, object_id: int) -> list[Reply]:
+        self.executors[1].restore(self.executors[1].snapshot())
+        self.executors[1].take_applied()
+        for executor in self.executors:
+            executor.thaw(object_id)
+        return self.decide()
+
+
+def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
+    log = FreezingLog()
+    client = log.open()
+    lock, table = client.create(Lock, name="lock"), client.create(Map)
+    condition = client.create(Condition, Handle(lock))
+    client.call(lock, "acquire")
+    client.park(condition, "acquire", timeout=1)
+    replies = [*log.freeze(lock), client.read(lock, "locked")]
+    uses: tuple[Any, ...] = (
+        calling(condition, "release"),
+        Construct(lock, "", b""),
+        calling(table, "set", 1, Handle(lock)),
+    )
+    replies += map(client.ask, (*uses, creation(Condition, Handle(lock))))
+    assert [reply.payload for reply in replies] == [ANSWER.payload] * 6
+    assert log.pass_time(5) == []
+    assert client.call(table, "size") == 0
+    assert refused(client.ask(creation(Lock, name="lock"))) == "ObjectExists"
+    client.ask(Delete(lock))
+    log.thaw(condition)
+    assert len(client.send(calling(condition, "release"))) == 1
+    assert client.call(condition, "acquire") is True
+
+
+@pytest.mark.parametrize("restores", [False, True])
+def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: bool) -> None:
+    log = FreezingLog()
+    client, gone = log.open(), log.open()
+    queue = client.create(Queue, redeliver=True)
+    client.call(queue, "put_many", ["gone", "task", "alive", "cancelled"])
+    gone.call(queue, "get")
+    for owner in ("main@task", "main", "main"):
+        client.call(queue, "get", owner=owner)
+    cancel = Cancel(client.seq)
+    client.park(queue, "get")
+    log.freeze(queue)
+    if restores:
+        log.restore()
+    gone.send(CloseSession())
+    log.decide(*(client.entry(EndTask(str(task))) for task in ("task", *range(1100))))
+    assert log.thaw(queue) == []
+    client.send(cancel)
+    other = log.open()
+    assert other.call(queue, "get_many", 9) == ["gone", "task", "cancelled"]
+    client.send(CloseSession())
+    assert other.call(queue, "get") == "alive"
+
+
+def test_alarms_ring_after_the_thaw() -> None:
+    log = FreezingLog()
+    client, gone = log.open(), log.open()
+    lock = client.create(Lock)
+    gone.call(lock, "acquire", linger=5)
+    gone.send(CloseSession())
+    log.freeze(lock)
+    assert log.applied.next_deadline_ns is None
+    log.thaw(lock)
+    client.park(lock, "acquire")
+    assert result(client.only(log.pass_time(6))) is True
+
+
+def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
+    log = FreezingLog()
+    client = log.open()
+    source = "class Thing:\n def __repr__(self): return 'thing'"
+    table = client.create(Map, {"a": load(source, folder="/site-packages").Thing()})
+    counter = client.create(Counter, 4)
+    data = log.executors[0].snapshot()
+    load("", folder="/site-packages")
+    for executor in log.executors:
+        executor.restore(data)
+        executor.take_applied()
+        assert "a_users_module.Thing" in executor.unreadable[table]
+        executor.freeze(table, ANSWER)
+        with pytest.raises(MissingCode):
+            executor.thaw(table)
+    assert client.call(counter, "increment") == 5
+    assert client.ask(calling(table, "size")).payload == ANSWER.payload
+    thing = load(source, folder="/site-packages").Thing
+    log.thaw(table)
+    assert type(client.call(table, "get", "a")) is thing
+
+
+@pytest.mark.parametrize(("source", "total"), [(FIRST, 2), (SECOND, 102)], ids=["same", "new"])
+def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
+    log = FreezingLog()
+    client = log.open()
+    account = client.create(load(FIRST).Account)
+    client.call(account, "add")
+    client.call(account, "share", 1)
+    client.call(account, "acquire")
+    client.park(account, "acquire")
+    client.park(account, "wait", 1)
+    assert len(log.freeze(account)) == 2
+    client.upgrade(account, load(source).Account, double)
+    assert [result(reply) for reply in client.send(calling(account, "add"))] == [total]
+    assert client.call(account, "share", 2) == [1, 2]
+    assert len(client.send(calling(account, "release"))) == 1
+
+
+@pytest.mark.parametrize("spoil", ["self.it = (n for n in ())", "Bad.it = (n for n in ())"])
+def test_a_snapshot_can_omit_a_group_that_cannot_be_pickled(load: Load, spoil: str) -> None:
+    log = FreezingLog()
+    client = log.open()
+    client.create(Counter)
+    bad = client.create(load(f"class Bad:\n def spoil(self): {spoil}").Bad)
+    client.call(bad, "spoil")
+    first, second = log.executors
+    with pytest.raises(SnapshotFailed) as failed:
+        first.snapshot()
+    assert failed.value.object_id == bad
+    second.restore(first.snapshot(omit=[bad]))
+    assert list(second.unreadable) == [bad]
+
+
+def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: Load) -> None:
+    log = FreezingLog()
+    client, other = log.open(), log.open()
+    table = client.create(Map)
+    scratch = StateMachine("here")
+    scratch.restore(log.executors[0].snapshot())
+    create, account = creation(load(FIRST).Account, name="a"), table + 1
+    commands: tuple[Any, ...] = (
+        create,
+        calling(account, "add"),
+        calling(account, "acquire"),
+        calling(account, "meet", Handle(table)),
+    )
+    scratch.apply_batch(scratch.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
+    scratch.freeze(account, ANSWER)
+    for executor in log.executors:
+        assert executor._objects.reserve(create) == account
+        executor.freeze(account, ANSWER)
+        with pytest.raises(ValueError, match="cannot replace"):
+            executor.adopt(scratch, account)
+        executor.freeze(table, ANSWER)
+    log.restore()
+    for executor in log.executors:
+        executor.adopt(scratch, account)
+    log.thaw(table)
+    assert client.call(account, "add") == 2
+    other.park(account, "acquire")
+    assert result(other.only(client.send(CloseSession()))) is True

@@ -1,0 +1,432 @@
+"""Queues: as in ``queue``, also when calls are cancelled or the taker of an item ends."""
+
+from __future__ import annotations
+
+import queue
+import random
+from typing import Any
+
+import pytest
+
+from concoord_ray.errors import ShutDown
+from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
+from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask
+from concoord_ray.runtime.methods import blocking, method_flags, readonly, when
+from concoord_ray.threadingobject import DQueue
+from tests.machine.log import Log, calling, result
+from tests.objects.calls import Story
+
+KINDS = (Queue, LifoQueue, PriorityQueue)
+
+
+@pytest.mark.parametrize("cls", KINDS)
+def test_queues_have_every_method_of_pythons(cls: type) -> None:
+    theirs = {name for name, value in vars(queue.Queue).items() if not name.startswith("_") and callable(value)}
+    assert theirs <= method_flags(cls).keys()
+
+
+@pytest.mark.parametrize("cls", KINDS)
+def test_queues_return_items_in_the_order_of_pythons(cls: type) -> None:
+    rng, story = random.Random(1), Story(cls)
+    theirs: queue.Queue[int] = getattr(queue, cls.__name__)()
+    for _ in range(200):
+        if rng.random() < 0.6 or theirs.empty():
+            item = rng.randrange(1000)
+            theirs.put(item)
+            story.does("p", "put", item)
+        else:
+            assert story.does("g", "get") == {"g": theirs.get()}
+    assert story.read("qsize") == theirs.qsize()
+
+
+def test_get_waits_for_an_item_and_put_for_room() -> None:
+    story = Story(Queue, 1)
+    assert story.does("g", "get") == {}
+    assert story.does("p", "put", "a") == {"p": None, "g": "a"}
+    story.does("p", "put", "b")
+    assert story.read("full") is True
+    assert story.does("q", "put", None) == {}
+    assert story.does("g", "get") == {"g": "b", "q": None}
+    assert story.does("g", "get") == {"g": None}
+
+
+def test_calls_that_do_not_wait_raise_empty_and_full() -> None:
+    story = Story(Queue, 1)
+    assert story.does("g", "get_nowait") == {"g": queue.Empty}
+    assert story.does("g", "get", timeout=1) == {}
+    assert story.waits_for(2) == {"g": queue.Empty}
+    story.does("p", "put_nowait", "a")
+    assert story.does("p", "put_nowait", "b") == {"p": queue.Full}
+    story.does("p", "put", "b", timeout=1)
+    assert story.waits_for(2) == {"p": queue.Full}
+    assert story.does("p", "put", "b", timeout=-1) == {"p": ValueError}
+    assert story.read("qsize") == 1
+
+
+# Priorities.
+
+
+def test_a_priority_queue_returns_equal_items_in_the_order_of_their_puts() -> None:
+    story = Story(PriorityQueue)
+    for item in ((1.0, "b"), (1, "a"), (0, "c"), (1, "b")):
+        story.does("p", "put", item)
+    assert [story.does("g", "get")["g"] for _ in range(4)] == [(0, "c"), (1, "a"), (1.0, "b"), (1, "b")]
+
+
+def test_putting_an_item_that_cannot_be_compared_raises_in_its_put() -> None:
+    story = Story(PriorityQueue, 3)
+    story.does("p", "put", (1, {"a": 1}))
+    assert story.does("p", "put", (1, {"b": 1})) == {"p": TypeError}
+    assert story.does("p", "put_many", [(2, {"a": 1}), (2, {"b": 1})]) == {"p": TypeError}
+    assert story.read("qsize") == 1
+    story.does("p", "put_many", [(3, {"a": 1}), (4, {})])
+    assert story.does("late", "put", (3, {"b": 1})) == {}
+    assert story.does("g", "get") == {"g": (1, {"a": 1}), "late": TypeError}
+    assert story.read("qsize") == 2
+
+
+def test_a_returned_item_that_cannot_be_compared_any_more_comes_first() -> None:
+    story = Story(PriorityQueue)
+    story.does("p", "put", (1, {"taken": 1}))
+    story.does("g", "get")
+    story.does("p", "put", (1, {"later": 1}))
+    story.cancel("g")
+    assert [story.does("h", "get")["h"] for _ in range(2)] == [(1, {"taken": 1}), (1, {"later": 1})]
+
+
+class Moody:
+    """Can be compared so many times."""
+
+    def __init__(self, patience: int) -> None:
+        self.patience = patience
+
+    def __lt__(self, other: Moody) -> bool:
+        self.patience -= 1
+        if self.patience < 0:
+            raise RuntimeError("enough")
+        return False
+
+
+@pytest.mark.parametrize("patience", range(6))
+def test_a_cancelled_call_is_undone_even_if_comparing_items_raises(patience: int) -> None:
+    story = Story(PriorityQueue)
+    told = story.does("p", "put_many", [Moody(patience), Moody(patience), Moody(patience)])["p"]
+    assert told in (None, RuntimeError)
+    story.does("g", "get_many", 2, block=False)
+    story.cancel("g")
+    assert story.read("qsize") == (3 if told is None else 0)
+    story.cancel("p")
+    assert story.read("qsize") == 0
+
+
+# Several at once.
+
+
+def test_put_many_and_get_many_move_several_items_at_once() -> None:
+    story = Story(Queue, 4)
+    assert story.does("p", "put_many", iter("abc")) == {"p": None}
+    assert story.does("p", "put_many", "de") == {}
+    assert story.does("q", "put", "f") == {}, "it overtook one that came first"
+    assert story.does("g", "get_many", 2) == {"g": ["a", "b"], "p": None, "q": None}
+    assert story.does("g", "get_many", 100) == {"g": ["c", "d", "e", "f"]}
+    assert story.does("g", "get_many", 5) == {}
+    assert story.does("p", "put_many", "xy") == {"p": None, "g": ["x", "y"]}
+    assert story.does("p", "put_many", "12345") == {"p": ValueError}
+    assert story.does("p", "put_many", "") == {"p": None}
+    assert story.does("g", "get_many", 0) == {"g": ValueError}
+
+
+@pytest.mark.parametrize("how", ["timeout", "cancel", "end"])
+def test_puts_behind_a_large_put_that_gives_up_are_served(how: str) -> None:
+    story = Story(Queue, 2)
+    story.does("p", "put", "a")
+    assert story.does("big", "put_many", "bc", timeout=1) == {}
+    assert story.does("small", "put", "d") == {}
+    if how == "timeout":
+        assert story.waits_for(2) == {"big": queue.Full, "small": None}
+    else:
+        assert (story.cancel("big") if how == "cancel" else story.end("big")) == {"small": None}
+
+
+# Cancelled calls.
+
+
+def test_the_item_of_a_cancelled_get_goes_to_the_next_get() -> None:
+    story = Story(Queue)
+    story.does("a", "get")
+    story.does("b", "get")
+    story.does("p", "put", "item")
+    assert story.cancel("a") == {"b": "item"}
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_cancelling_a_put_removes_its_item_from_the_queue(waits: bool) -> None:
+    story = Story(Queue, 2)
+    story.does("p", "put", "a")
+    if waits:
+        story.does("p", "put", "b")
+        assert story.does("q", "put", "mine") == {}
+        assert story.does("g", "get") == {"g": "a", "q": None}
+    else:
+        assert story.does("q", "put", "mine") == {"q": None}
+    assert story.does("next", "put", "c") == {}
+    assert story.cancel("q") == {"next": None}
+    assert story.does("g", "get_many", 9) == {"g": ["b" if waits else "a", "c"]}
+
+
+def test_cancelling_a_put_after_its_item_was_taken_changes_nothing() -> None:
+    story = Story(Queue)
+    story.does("p", "put", "a")
+    assert story.does("g", "get") == {"g": "a"}
+    story.cancel("p")
+    assert story.does("x", "task_done") == {"x": None}
+    assert story.read("empty") is True
+
+
+def test_an_item_is_gone_if_both_its_put_and_its_get_are_cancelled() -> None:
+    story = Story(Queue)
+    story.does("p", "put", "a")
+    story.does("g", "get")
+    story.cancel("p")
+    story.cancel("g")
+    assert story.read("empty") is True
+    assert story.does("x", "join") == {"x": None}
+
+
+def test_returned_items_get_their_old_places_in_any_order_of_cancels() -> None:
+    for first, second in (("g", "h"), ("h", "g")):
+        story = Story(Queue)
+        story.does("p", "put_many", "abcd")
+        assert story.does("g", "get_many", 2) == {"g": ["a", "b"]}
+        assert story.does("h", "get") == {"h": "c"}
+        story.cancel(first)
+        story.cancel(second)
+        assert story.does("x", "get_many", 9) == {"x": ["a", "b", "c", "d"]}
+
+
+def test_a_cancelled_waiting_put_adds_nothing_and_a_dead_get_takes_nothing() -> None:
+    story = Story(Queue, 1)
+    story.does("p", "put", "a")
+    story.does("q", "put", "b")
+    assert story.cancel("q") == {}
+    assert story.does("g", "get") == {"g": "a"}
+    assert story.read("empty") is True
+    story.does("dead", "get")
+    story.end("dead")
+    assert story.does("p", "put", "c") == {"p": None}
+    assert story.read("qsize") == 1
+
+
+class Jobs:
+    """Counts what it puts into its queue."""
+
+    def __init__(self) -> None:
+        self._queue = DQueue()
+        self._count = 0
+
+    def submit(self, job: str) -> None:
+        self._queue.put(job)
+        self._count += 1
+
+    @when(lambda self: True)
+    def submit_guarded(self, job: str) -> None:
+        self.submit(job)
+
+    @blocking
+    def submit_and_wait(self, job: str) -> None:
+        return self._queue.put(job)
+
+    @readonly
+    def counts(self) -> tuple[int, int]:
+        return self._count, len(self._queue)
+
+
+def test_cancelling_a_method_that_also_changes_other_state_undoes_nothing() -> None:
+    story = Story(Jobs)
+    for count, method in enumerate(("submit", "submit_guarded"), 1):
+        story.does("a", method, "job")
+        story.cancel("a")
+        assert story.read("counts") == (count, count)
+    story.does("a", "submit_and_wait", "job")
+    story.cancel("a")
+    assert story.read("counts") == (2, 2)
+
+
+# Tasks.
+
+
+def test_join_waits_until_every_item_is_done() -> None:
+    story = Story(Queue)
+    assert story.does("j", "join") == {"j": None}
+    story.does("p", "put_many", "ab")
+    assert story.does("j", "join") == {}
+    story.does("g", "get_many", 2)
+    assert story.does("g", "task_done") == {"g": None}
+    assert story.does("g", "task_done", 2) == {"g": ValueError}
+    assert story.does("g", "task_done") == {"g": None, "j": None}
+    assert story.does("g", "task_done") == {"g": ValueError}
+
+
+@pytest.mark.parametrize("cls", KINDS)
+def test_an_unfinished_item_returns_if_its_taker_ends(cls: type) -> None:
+    story = Story(cls, redeliver=True)
+    story.does("p", "put_many", [1, 2, 3, 4])
+    first, second = story.does("dead", "get_many", 2)["dead"]
+    story.does("dead", "task_done")
+    assert story.does("j", "join") == {}
+    assert [holder.owner for holder in story.read("inspect").holders] == ["main"]
+    assert story.end("dead") == {}
+    assert story.does("g", "get") == {"g": second}
+    assert first != second
+    assert story.does("g", "get_many", 9)["g"] == ([3, 4] if cls is not LifoQueue else [2, 1])
+    assert story.does("g", "task_done", 3) == {"g": None, "j": None}
+    story.end("g")
+    assert story.read("empty") is True
+
+
+def test_the_unfinished_item_of_an_ended_ray_task_goes_to_a_waiting_get() -> None:
+    story = Story(Queue, redeliver=True)
+    story.does("p", "put", "a")
+    story.does("w:1@task", "get")
+    assert story.does("g", "get") == {}
+    assert story.end("w", task="task") == {"g": "a"}
+
+
+def test_task_done_raises_if_the_process_has_no_unfinished_item() -> None:
+    story = Story(Queue, redeliver=True)
+    story.does("p", "put_many", "ab")
+    story.does("g:1", "get")
+    story.does("g:2", "get")
+    assert story.does("p", "task_done") == {"p": ValueError}
+    story.does("g:2", "task_done")
+    assert [holder.owner for holder in story.read("inspect").holders] == ["1"]
+    story.does("g:2", "task_done")  # Another thread of the same process may.
+    assert story.does("j", "join") == {"j": None}
+
+
+def test_task_done_does_not_count_for_the_item_of_a_cancelled_get() -> None:
+    """The caller has said of its first item that it is done, and its first by the books was one that it never saw."""
+    story = Story(Queue, redeliver=True)
+    story.does("p", "put_many", "ab")
+    story.does("g", "get")
+    unseen = story.session("g").seq
+    assert story.does("g", "get") == {"g": "b"}
+    story.does("g", "task_done")
+    story.session("g").send(Cancel(unseen))
+    assert story.does("j", "join") == {}
+    assert story.end("g") == {}
+    assert story.does("h", "get_many", 9) == {"h": ["a"]}
+    assert story.does("h", "task_done") == {"h": None, "j": None}
+
+
+# The end.
+
+
+def test_a_shut_down_queue_returns_what_is_left_and_accepts_no_put() -> None:
+    story = Story(Queue, 1)
+    story.does("p", "put", "a")
+    assert story.does("q", "put", "b") == {}
+    assert story.does("x", "shutdown") == {"x": None, "q": ShutDown}
+    assert story.does("p", "put", "c") == {"p": ShutDown}
+    assert story.does("g", "get") == {"g": "a"}
+    assert story.does("g", "get") == {"g": ShutDown}
+    assert story.does("g", "get_nowait") == {"g": ShutDown}
+
+
+def test_shutdown_ends_waiting_gets_and_immediate_shutdown_drops_items() -> None:
+    story = Story(Queue)
+    story.does("g", "get")
+    assert story.does("x", "shutdown") == {"x": None, "g": ShutDown}
+    story = Story(Queue)
+    story.does("p", "put_many", "abc")
+    story.does("j", "join")
+    story.does("g", "get")
+    assert story.does("x", "shutdown", immediate=True) == {"x": None}
+    assert story.does("h", "get") == {"h": ShutDown}
+    assert story.does("g", "task_done") == {"g": None, "j": None}
+
+
+@pytest.mark.skipif(not hasattr(queue, "ShutDown"), reason="queue.ShutDown is new in Python 3.13")
+def test_shutdown_is_the_exception_of_pythons_queue() -> None:
+    assert ShutDown is getattr(queue, "ShutDown")  # noqa: B009
+
+
+def test_get_waits_after_shutdown_while_an_item_could_still_return() -> None:
+    story = Story(Queue, redeliver=True)
+    story.does("p", "put_many", "ab")
+    story.does("dead", "get")
+    story.does("g", "get")
+    story.does("x", "shutdown")
+    assert story.does("g", "get") == {"g": ShutDown}, "it waits for itself"
+    assert story.does("h", "get_nowait") == {"h": queue.Empty}
+    assert story.does("h", "get") == {}
+    assert story.does("i", "get") == {}
+    assert story.end("dead") == {"h": "a"}
+    story.does("g", "task_done")
+    assert story.does("h", "task_done") == {"h": None, "i": ShutDown}
+
+
+def test_items_that_return_after_an_immediate_shutdown_are_dropped() -> None:
+    story = Story(Queue, redeliver=True)
+    story.does("p", "put", "a")
+    story.does("dead", "get")
+    story.does("j", "join")
+    story.does("x", "shutdown", immediate=True)
+    assert story.does("g", "get") == {"g": ShutDown}
+    assert story.end("dead") == {"j": None}
+    assert story.read("empty") is True
+
+
+# Random calls of all methods.
+
+
+def draw_call(rng: random.Random, number: int) -> tuple[str, dict[str, Any]]:
+    timeout = rng.choice(({}, {"timeout": 0.2}, {"block": False}))
+    return rng.choice(
+        (
+            ("put", {"item": number, **timeout}),
+            ("put_many", {"items": [number, number + 1], **timeout}),
+            ("get", timeout),
+            ("get_many", {"n": 2, **timeout}),
+            ("task_done", {"n": rng.choice((1, 1, 2))}),
+        )
+    )
+
+
+@pytest.mark.parametrize("cls", KINDS)
+@pytest.mark.parametrize("seed", range(5))
+def test_no_item_is_lost_or_done_twice_after_random_calls(cls: type, seed: int) -> None:
+    """Every item that was put is in the queue, with a worker, or done."""
+    rng, log = random.Random(f"{cls}{seed}"), Log()
+    clients = [log.open() for _ in range(3)]
+    jobs = clients[0].create(cls, 3, redeliver=True)
+    for number in range(0, 600, 2):
+        place, draw = rng.randrange(3), rng.random()
+        client = clients[place]
+        if draw < 0.8:
+            method, keywords = draw_call(rng, number)
+            client.send(calling(jobs, method, owner=rng.choice(("1", "2", "1@task")), **keywords))
+        elif draw < 0.9:
+            client.send(Cancel(rng.randint(max(1, client.seq - 5), client.seq + 1)))
+        elif draw < 0.95:
+            log.pass_time(0.1)
+        elif draw < 0.97:
+            client.send(EndTask("task"))
+        else:
+            client.send(CloseSession())
+            clients[place] = log.open()
+        check(log.executors[0]._objects.instances()[0][1]._queue)
+    last = log.open()
+    for client in clients:
+        client.send(CloseSession())
+    while result(last.read(jobs, "qsize")):
+        last.call(jobs, "task_done", len(last.call(jobs, "get_many", 9)))
+    assert last.call(jobs, "join") is None
+
+
+def check(jobs: Any) -> None:
+    held = [hold.item for hold in jobs._holdings]
+    assert not any(item.is_queued for item in held)
+    assert all(item.is_queued for item in jobs._items)
+    assert jobs._unfinished == len(held) + len(jobs._items)
+    assert not (jobs._items and len(jobs._getters))

@@ -1,0 +1,78 @@
+"""Rules that linters cannot check: the core is deterministic, one module uses Ray's private attributes, no file names
+a machine.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+#: Packages that must be deterministic. import-linter checks their imports.
+CORE = ("machine", "objects", "paxos", "pickling", "protocol", "runtime", "serving", "store")
+#: Attributes that lead from Ray's public objects to its private ones.
+INSIDES_OF_RAY = {"core_worker", "gcs_client", "global_worker", "_on_completed"}
+#: Absolute paths of one machine, and package registries.
+PLACES = re.compile(
+    r"(?<![\w.~$<}])/(?:root|work|home/\w|Users/\w|tmp/\w|opt/(?!homebrew)\w)[\w/.-]*"
+    r"|\b(?:pypi|files\.pythonhosted|registry\.npmjs|deb\.debian|artifactory|nexus)\.[a-z]+\b"
+    r"|--(?:extra-)?index-url|--find-links",
+    re.IGNORECASE,
+)
+
+
+def files() -> list[Path]:
+    """Return every file that is tracked or not ignored, relative to the root."""
+    listed = subprocess.run(
+        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
+        cwd=ROOT, capture_output=True, text=True, check=True, timeout=30,
+    ).stdout  # fmt: skip
+    return [Path(name) for name in listed.splitlines() if (ROOT / name).is_file()]
+
+
+def nodes(*folders: str) -> Iterator[tuple[str, ast.AST]]:
+    """Yield every syntax node of the package's modules in these folders, with its place."""
+    for folder in folders:
+        for path in (ROOT / "concoord_ray" / folder).rglob("*.py"):
+            for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+                yield f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 1)}", node
+
+
+def is_random(node: ast.AST) -> bool:
+    """Return whether a node's result may differ between replicas."""
+    if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
+        return node.value.id == "random" and node.attr != "Random"
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name | ast.Attribute):
+        name = node.func.id if isinstance(node.func, ast.Name) else node.func.attr
+        return (name == "Random" and not node.args) or (isinstance(node.func, ast.Name) and name in ("id", "hash"))
+    return False
+
+
+def test_the_core_uses_no_unseeded_random_numbers_id_or_hash() -> None:
+    assert [where for where, node in nodes(*CORE) if is_random(node)] == []
+    for breach in ("random.random()", "Random()", "hash(x)", "id(x)"):
+        assert any(map(is_random, ast.walk(ast.parse(breach))))
+
+
+def test_one_module_uses_private_attributes_of_ray() -> None:
+    users = {
+        where.partition(":")[0]
+        for where, node in nodes("")
+        if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
+    }
+    assert users == {"concoord_ray/ray_private.py"}
+
+
+def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:
+    texts = [path for path in files() if path.suffix in {".py", ".toml", ".md", ".yaml", ".txt", ".sh", ""}]
+    found = [
+        f"{path}:{number}: {line.strip()}"
+        for path in texts
+        if path.name not in ("LICENSE", "test_house.py")
+        for number, line in enumerate((ROOT / path).read_text(encoding="utf-8").splitlines(), 1)
+        if PLACES.search(line) and not line.startswith("#!")
+    ]
+    assert found == []

@@ -1,0 +1,61 @@
+"""``concoord_ray`` exports every public name, and imports Ray only for names that need it."""
+
+from __future__ import annotations
+
+import ast
+import pkgutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import concoord_ray as concoord
+
+
+def run(script: str) -> str:
+    """Run a script in a new process, and return its output."""
+    return subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout
+
+
+def test_type_checkers_find_every_public_name() -> None:
+    tree = ast.parse(Path(concoord.__file__).read_text())
+    block = next(each for each in tree.body if isinstance(each, ast.If))
+    named = {
+        name.name: f"{each.module}"
+        for each in (*tree.body, *block.body)
+        if isinstance(each, ast.ImportFrom) and f"{each.module}".startswith("concoord_ray.")
+        for name in each.names
+    }
+    assert sorted(named) == sorted(concoord.__all__)
+    lazy = {name: module for name, module in named.items() if module != "concoord_ray.errors"}
+    assert {name: f"concoord_ray.{concoord._HOMES.get(name, 'api.shipped')}" for name in lazy} == lazy
+    assert all(getattr(concoord, name) is not None for name in concoord.__all__)
+
+
+def test_no_module_hides_a_public_name() -> None:
+    assert not {each.name for each in pkgutil.iter_modules(concoord.__path__)} & set(concoord.__all__)
+
+
+def test_dir_lists_public_names_before_they_are_used() -> None:
+    assert run("import concoord_ray; print(set(concoord_ray.__all__) <= set(dir(concoord_ray)))") == "True\n"
+
+
+def test_an_unknown_name_raises_attribute_error_or_import_error() -> None:
+    with pytest.raises(AttributeError, match="module 'concoord_ray' has no attribute 'lock'"):
+        concoord.lock  # type: ignore[attr-defined]  # noqa: B018
+    with pytest.raises(ImportError, match="cannot import name 'lock'"):
+        from concoord_ray import lock  # type: ignore[attr-defined]  # noqa: F401
+
+
+def test_ray_is_not_imported_before_it_is_needed() -> None:
+    script = """
+import sys
+import concoord_ray as concoord
+from concoord_ray import ConcoordError, now, when
+import concoord_ray.classic.proxy
+print("ray" in sys.modules)
+concoord.Lock
+print("ray" in sys.modules)
+"""
+    assert run(script) == "False\nTrue\n"

@@ -1,0 +1,116 @@
+"""A MemoryError of users' code goes to the caller, unless the replica itself is out of memory."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.exceptions import decode_exception, encode_exception
+from concoord_ray.runtime import limits
+from concoord_ray.runtime.methods import when
+from tests.machine.log import Log, calling, error, no_handles
+
+
+class OutOfMemory:
+    """Raises MemoryError when it is pickled or printed."""
+
+    def __reduce__(self) -> Any:
+        raise MemoryError
+
+    def __repr__(self) -> str:
+        raise MemoryError
+
+
+class OutOfMemoryError(Exception):
+    def __reduce__(self) -> Any:
+        raise MemoryError
+
+    def __str__(self) -> str:
+        raise MemoryError
+
+
+class Failing:
+    def give(self) -> Any:
+        return OutOfMemory()
+
+    def give_reduced(self) -> Any:
+        return [OutOfMemory()]
+
+    def fail(self) -> None:
+        raise ValueError(OutOfMemory())
+
+    def fail_itself(self) -> None:
+        raise OutOfMemoryError(OutOfMemory())
+
+
+class Glutton:
+    """Its guard raises MemoryError once it is hungry."""
+
+    def __init__(self) -> None:
+        self.is_hungry = False
+
+    @when(lambda self: self.ask_for_more() if self.is_hungry else False)
+    def eat(self) -> None:
+        raise AssertionError("its guard never holds")
+
+    def ask_for_more(self) -> None:
+        raise MemoryError("more than any machine has")
+
+    def grow_hungry(self) -> None:
+        self.is_hungry = True
+
+
+def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers() -> None:
+    log = Log()
+    client = log.open()
+    glutton = client.create(Glutton)
+    waiting = client.park(glutton, "eat")
+    (told,) = [reply for reply in client.send(calling(glutton, "grow_hungry")) if reply.seq == waiting]
+    assert isinstance(error(told), MemoryError)
+
+
+@pytest.mark.parametrize(
+    ("method", "kind"),
+    [("give", TypeError), ("give_reduced", TypeError), ("fail", ValueError), ("fail_itself", OutOfMemoryError)],
+)
+def test_memory_errors_while_a_reply_is_encoded_do_not_stop_the_replica(method: str, kind: type[Exception]) -> None:
+    log = Log()
+    client = log.open()
+    assert isinstance(error(client.ask(calling(client.create(Failing), method))), kind)
+
+
+def test_reused_memory_errors_are_encoded_like_new_ones() -> None:
+    """Python reuses MemoryErrors with their old ``__suppress_context__``, which may differ between replicas."""
+    new, used = MemoryError("too much"), MemoryError("too much")
+    new.__suppress_context__, used.__suppress_context__ = False, True
+    told = encode_exception(new)
+    assert encode_exception(used) == told
+    assert decode_exception(told, no_handles).__suppress_context__
+
+
+def test_objects_that_raise_memory_errors_have_digests() -> None:
+    assert digest(OutOfMemory(), budget=100, seed=1) == digest(OutOfMemory(), budget=100, seed=1)
+
+
+@pytest.mark.parametrize("method", ["give", "fail", "fail_itself"])
+def test_a_replica_without_free_memory_stops_when_it_encodes_a_reply(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = Log()
+    client = log.open()
+    failing = client.create(Failing)
+    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    with pytest.raises(MemoryError):
+        client.ask(calling(failing, method))
+
+
+def test_a_replica_without_free_memory_stops_when_it_evaluates_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = Log()
+    client = log.open()
+    glutton = client.create(Glutton)
+    client.park(glutton, "eat")
+    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    with pytest.raises(MemoryError):
+        client.send(calling(glutton, "grow_hungry"))

@@ -1,0 +1,762 @@
+"""A replica as its clients see it: batches, replies, reads, leases and changes of leadership."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from concoord_ray.config import Config
+from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import decode_batch, encode_message
+from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
+from concoord_ray.protocol.results import Reinstall
+from concoord_ray.runtime.context import current, now
+from concoord_ray.runtime.methods import readonly
+from concoord_ray.serving import service as service_module
+from concoord_ray.serving.service import ToClient
+from tests.machine.log import calling, refused
+from tests.machine.samples import Register
+from tests.support.cluster import Client, Cluster, entry_of
+from tests.support.tuning import TunedConfig
+
+SMALL = TunedConfig(max_queued_commands=4, max_slots_in_flight=1)
+
+
+def isolate_acceptors(cluster: Cluster) -> None:
+    cluster.cut.update(cluster.acceptors)
+
+
+def expired(client: Client, seq: int) -> bool:
+    ending = client.ended[seq]
+    return isinstance(ending, Reply) and ending.outcome.name == "REFUSED" and refused(ending) == "SessionExpired"
+
+
+# Batches.
+
+
+def test_commands_that_arrive_together_share_a_slot() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    before = cluster.leader.executor.next_slot
+    seqs = [client.submit(calling(counter, "increment")) for _ in range(100)]
+    cluster.settle()
+    assert [client.result(seq) for seq in seqs] == list(range(1, 101))
+    assert cluster.leader.executor.next_slot == before + 1
+
+
+def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_module, "_MAX_BATCH_COMMANDS", 3)
+    monkeypatch.setattr(service_module, "_MAX_BATCH_BYTES", 400)
+    cluster = Cluster()
+    client = cluster.client()
+    register = client.create(Register)
+    before = cluster.leader.executor.next_slot
+    for size in (1, 1, 1, 1, 300, 300, 5000, 1):
+        client.submit(calling(register, "append", "x" * size))
+    cluster.settle()
+    learner = cluster.leader.service.replica.learner
+    batches = []
+    for slot in range(before, learner.next_slot):
+        value = learner.value_of(slot)
+        assert value is not None
+        batches.append(decode_batch(value).entries)
+    assert sum(map(len, batches)) == 8
+    for entries in batches:
+        assert len(entries) <= 3
+        assert len(entries) == 1 or sum(len(entry.command) for entry in entries) <= 400
+
+
+def test_a_command_too_large_for_the_log_is_refused_before_it_is_proposed() -> None:
+    """Otherwise every leader in turn would fail to propose it."""
+    cluster = Cluster(Config(max_frame_bytes=64 << 10))
+    client = cluster.client()
+    register = client.create(Register)
+    service = cluster.leader.service
+    command = encode_message(calling(register, "append", "x" * (64 << 10)))
+    service.receive_client(client.me, Request(entry_of(client, 77, command)), cluster.now_s)
+    ((to, reply),) = service.to_clients
+    assert to == client.me
+    assert isinstance(reply, Reply)
+    assert refused(reply) == "FrameTooLarge"
+    assert client.call(register, "append", "small") == 1
+
+
+def test_a_result_too_large_for_a_frame_is_refused() -> None:
+    """Otherwise every leader in turn would fail to send it."""
+    cluster = Cluster(Config(max_frame_bytes=64 << 10))
+    client = cluster.client()
+    register = client.create(Register)
+    for _ in range(3):
+        client.call(register, "append", "x" * (30 << 10))
+    seq = client.submit(calling(register, "get"), readonly=True)
+    cluster.settle()
+    ending = client.ended[seq]
+    assert isinstance(ending, Reply)
+    assert refused(ending) == "FrameTooLarge"
+
+
+def test_commands_refused_by_a_full_queue_are_sent_again() -> None:
+    cluster = Cluster(SMALL)
+    client = cluster.client()
+    counter = client.create(Counter)
+    seqs = [client.submit(calling(counter, "increment")) for _ in range(30)]
+    cluster.run(5.0)
+    assert [seq for seq in seqs if seq in client.ended] == seqs
+    assert client.read(counter, "getvalue") == 30
+
+
+def submit_by_hand(cluster: Cluster, client: Client, command: bytes, seqs: Iterable[int]) -> int:
+    """Send requests to the leader at once, and return how many it refuses as busy."""
+    service = cluster.leader.service
+    service.to_clients.clear()
+    for seq in seqs:
+        service.receive_client(client.me, Request(entry_of(client, seq, command)), cluster.now_s)
+    return sum(isinstance(message, Busy) for _, message in service.to_clients)
+
+
+def test_commands_count_for_the_queue_limit_until_they_are_executed() -> None:
+    """Decided commands may wait for an executor that is busy with users' code."""
+    cluster = Cluster(TunedConfig(max_queued_commands=4, max_slots_in_flight=16))
+    client = cluster.client()
+    counter = client.create(Counter)
+    command = encode_message(calling(counter, "increment"))
+    leader = cluster.leader
+    leader.is_stuck = True
+    assert submit_by_hand(cluster, client, command, range(100, 103)) == 0
+    cluster.settle()
+    assert leader.service.replica.learner.next_slot > leader.executor.next_slot
+    assert submit_by_hand(cluster, client, command, range(103, 110)) == 6
+    leader.is_stuck = False
+    cluster.settle()
+    assert submit_by_hand(cluster, client, command, range(110, 114)) == 0
+
+
+def test_waiting_calls_do_not_fill_the_queue() -> None:
+    cluster = Cluster(SMALL)
+    client = cluster.client()
+    lock = client.create(Lock)
+    client.call(lock, "acquire")
+    waiting = [client.submit(calling(lock, "acquire", owner=str(n))) for n in range(10 * SMALL.max_queued_commands)]
+    cluster.run(10.0)
+    assert client.call(lock, "release") is None
+    assert client.result(waiting[0]) is True
+
+
+def test_the_queue_is_limited_in_bytes() -> None:
+    cluster = Cluster(TunedConfig(max_queued_bytes=10_000))
+    client = cluster.client()
+    register = client.create(Register)
+    command = encode_message(calling(register, "append", "x" * 3_000))
+    assert submit_by_hand(cluster, client, command, range(100, 110)) == 6
+    read = encode_message(calling(register, "get", "x" * 3_000))
+    service = cluster.leader.service
+    service.to_clients.clear()
+    for seq in range(1, 11):
+        service.receive_client(client.me, Read(entry_of(client, -seq, read)), cluster.now_s)
+    assert sum(isinstance(message, Busy) for _, message in service.to_clients) == 6
+
+
+def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_module, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    monkeypatch.setattr(service_module, "_MAX_BATCH_BYTES", 5_000)
+    cluster = Cluster()
+    client = cluster.client()
+    register = client.create(Register)
+    command = encode_message(calling(register, "append", "x" * 5_000))
+    submit_by_hand(cluster, client, command, range(100, 104))
+    leader = cluster.leader
+    leader.service.flush(cluster.now_s, 0)
+    assert leader.service.replica.leader.slots_in_flight == 1
+    cluster.settle()
+    assert len(client.read(register, "get")) == 4
+
+
+def test_unconfirmed_reads_are_limited() -> None:
+    cluster = Cluster(SMALL)
+    client = cluster.client()
+    counter = client.create(Counter)
+    leader = cluster.leader
+    isolate_acceptors(cluster)
+    for _ in range(10):
+        client.submit(calling(counter, "getvalue"), readonly=True)
+    outbox, client.requests.outbox = client.requests.outbox, []
+    for _, message in outbox:
+        leader.service.receive_client(client.me, message, cluster.now_s)
+    told = [message for _, message in leader.service.to_clients if isinstance(message, Busy)]
+    assert len(told) == 10 - SMALL.max_queued_commands
+
+
+def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_module, "_READ_RESULTS_BYTES", 100_000)
+    cluster = Cluster()
+    client = cluster.client()
+    register = client.create(Register)
+    client.call(register, "append", "x" * 60_000)
+    client.read(register, "get")
+    reads = [client.submit(calling(register, "get"), readonly=True) for _ in range(40)]
+    at_once = []
+    service = cluster.leader.service
+    while not all(seq in client.ended for seq in reads):
+        service.flush(cluster.now_s, 0)
+        at_once.append(len(service.readings.ready))
+        cluster._turn()
+    assert max(at_once) == 1
+    assert service.readings.is_full() is False
+
+
+def test_a_slow_client_does_not_delay_others() -> None:
+    cluster = Cluster()
+    slow, other = cluster.client(), cluster.client()
+    counter = slow.create(Counter)
+    service = cluster.leader.service
+    service.crowded(slow.me)
+    held = [slow.submit(calling(counter, "getvalue"), readonly=True) for _ in range(50)]
+    assert other.read(counter, "getvalue") == 0
+    assert not any(seq in slow.ended for seq in held)
+    assert other.call(counter, "increment") == 1
+    service.has_room(slow.me)
+    cluster.settle()
+    assert [slow.result(seq) for seq in held] == [1] * 50
+
+
+@pytest.mark.parametrize("routes_per_disconnect", [0, 100])
+def test_results_of_a_disconnected_client_are_dropped(
+    routes_per_disconnect: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("concoord_ray.serving.service._ROUTES_PER_DISCONNECT", routes_per_disconnect)
+    cluster = Cluster()
+    slow = cluster.client()
+    counter = slow.create(Counter)
+    service = cluster.leader.service
+    service.crowded(slow.me)
+    for _ in range(50):
+        slow.submit(calling(counter, "getvalue"), readonly=True)
+    cluster.settle()
+    service.disconnected(slow.me, cluster.now_s)
+    cluster.run(0.5)
+    assert len(service.readings.unanswered) == 0
+    assert service._routes == {}
+
+
+# Replies.
+
+
+def test_a_resent_request_is_not_proposed_again() -> None:
+    cluster = Cluster()
+    client, gateway = cluster.client(), Member(Role.GATEWAY, 0, 5)
+    service = cluster.leader.service
+    lock = client.create(Lock)
+    client.call(lock, "acquire")
+    parked = client.submit(calling(lock, "acquire"))
+    cluster.settle()
+    before = cluster.leader.executor.next_slot
+    again = Request(entry_of(client, parked, encode_message(calling(lock, "acquire"))))
+    for source in (client.me, gateway, gateway):
+        service.receive_client(source, again, cluster.now_s)
+    cluster.settle()
+    assert cluster.leader.executor.next_slot == before
+    service.to_clients.clear()
+    client.submit(calling(lock, "release"))
+    cluster.cut.add(gateway)
+    cluster.settle()
+    assert client.result(parked) is True
+
+
+def test_every_sender_of_a_request_is_answered_once() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    service = cluster.leader.service
+    counter = client.create(Counter)
+    askers = [Member(Role.GATEWAY, index, 5) for index in range(3)]
+    request = Request(entry_of(client, 77, encode_message(calling(counter, "increment"))))
+    for asker in [*askers, *askers]:
+        service.receive_client(asker, request, cluster.now_s)
+    service.flush(cluster.now_s, 0)
+    sent: list[Member] = []
+    for _ in range(10):
+        cluster.leader.execute(cluster.now_s)
+        sent += [to for to, message in service.to_clients if isinstance(message, Reply)]
+        cluster._turn()
+    assert sorted(sent) == askers
+    assert client.read(counter, "getvalue") == 1
+    assert service._routes == {}
+
+
+def test_followers_redirect_clients_to_the_leader() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    leader = cluster.leader
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
+    follower.service.receive_client(client.me, Request(entry_of(client, 5)), cluster.now_s)
+    assert follower.service.to_clients == [(client.me, NotLeader(leader.me.index, True))]
+
+
+def test_routes_are_dropped_with_the_answer() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    for _ in range(20):
+        client.call(counter, "increment")
+        client.read(counter, "getvalue")
+    cluster.run(1.0)
+    service = cluster.leader.service
+    assert service._routes == {}
+    assert len(service.readings.unanswered) == 0
+
+
+# Changes of leadership.
+
+
+def test_a_call_executes_once_across_a_change_of_leader() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    old = cluster.leader
+    old.is_stuck = True  # It decides, and is lost before it answers.
+    seq = client.submit(calling(counter, "increment"))
+    cluster.settle()
+    assert seq not in client.ended
+    cluster.kill(old.me.index)
+    cluster.run(3.0)
+    assert client.result(seq) == 1
+    assert client.read(counter, "getvalue") == 1
+
+
+def test_a_waiting_call_keeps_its_place_across_a_change_of_leader() -> None:
+    cluster = Cluster()
+    holder, first, second = cluster.client(), cluster.client(), cluster.client()
+    lock = holder.create(Lock)
+    holder.call(lock, "acquire")
+    waiting = {client: client.submit(calling(lock, "acquire")) for client in (first,)}
+    cluster.settle()
+    waiting[second] = second.submit(calling(lock, "acquire"))
+    cluster.settle()
+    cluster.kill(cluster.leader.me.index)
+    cluster.run(3.0)
+    holder.call(lock, "release")
+    assert first.result(waiting[first]) is True
+    assert waiting[second] not in second.ended
+    first.call(lock, "release")
+    assert second.result(waiting[second]) is True
+
+
+def test_a_replica_that_restarts_empty_catches_up_and_does_not_take_over() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    cluster.kill(0)
+    cluster.run(3.0)
+    for _ in range(20):
+        client.call(counter, "increment")
+    leader = cluster.leader
+    reborn = cluster.restart(0)
+    cluster.run(4.0)
+    assert cluster.leader is leader
+    assert reborn.executor.next_slot == leader.executor.next_slot
+    cluster.kill(leader.me.index)
+    cluster.run(4.0)
+    assert client.read(counter, "getvalue") == 20
+
+
+def test_calls_wait_while_the_acceptors_have_no_majority() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    isolate_acceptors(cluster)
+    write = client.submit(calling(counter, "increment"))
+    read = client.submit(calling(counter, "getvalue"), readonly=True)
+    cluster.run(5.0)
+    assert client.requests.leader is None
+    assert not client.ended.keys() & {write, read}
+    cluster.heal()
+    cluster.run(5.0)
+    assert client.result(write) == 1
+
+
+# Reads.
+
+
+def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads() -> None:
+    cluster = Cluster()
+    client, other = cluster.client(), cluster.client()
+    counter = client.create(Counter)
+    old = cluster.leader
+    replicas = [node.me for node in cluster.nodes.values()]
+    cluster.cut.update({frozenset((old.me, peer)) for peer in (*cluster.acceptors, *replicas)})
+    cluster.cut.add(frozenset((other.me, old.me)))
+    for node in cluster.nodes.values():
+        if node is not old:
+            node.service.disconnected(old.me, cluster.now_s)
+    other.requests.disconnected(old.me.index, cluster.now_s)
+    cluster.run(0.6)
+    led = [old.service.replica.is_leader]
+    assert other.call(counter, "increment") == 1
+    old.service.receive_client(client.me, Read(entry_of(client, -9, encode_message(calling(counter, "getvalue")))), 0.0)
+    for _ in range(5):
+        cluster._turn()
+        assert old.service.readings.ready == []
+    cluster.run(3.0)
+    led.append(old.service.replica.is_leader)
+    assert led == [True, False]
+    assert client.read(counter, "getvalue") == 1
+
+
+def test_reads_see_all_answered_writes() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    for value in range(1, 6):
+        assert client.call(counter, "increment") == value
+        assert client.read(counter, "getvalue") == value
+    cluster.kill(cluster.leader.me.index)
+    cluster.run(3.0)
+    assert client.read(counter, "getvalue") == 5
+
+
+def test_reads_use_no_slot() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    cluster.run(1.0)
+    before = cluster.leader.executor.next_slot
+    for _ in range(5):
+        client.read(counter, "getvalue")
+    assert cluster.leader.executor.next_slot == before
+
+
+def test_a_read_is_answered_by_the_next_leader() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    old = cluster.leader
+    cluster.cut.update({frozenset((old.me, acceptor)) for acceptor in cluster.acceptors})
+    seq = client.submit(calling(counter, "getvalue"), readonly=True)
+    cluster.settle()
+    cluster.run(6.0)
+    assert cluster.leader is not old
+    assert client.result(seq) == 0
+
+
+# Unpicklable state.
+
+
+class Turns:
+    """Can be pickled until ``spoil`` is called."""
+
+    def __init__(self) -> None:
+        self.given = 0
+        self.turn: Any = None
+
+    def give(self) -> int:
+        self.given += 1
+        return self.given
+
+    def spoil(self) -> None:
+        self.turn = (number for number in range(3))
+
+    def mend(self) -> None:
+        self.turn = None
+
+
+@pytest.mark.parametrize("given_before", [0, 100])
+def test_lost_replicas_recover_though_no_snapshot_can_be_taken(given_before: int) -> None:
+    """They restore the last snapshot that could be taken, if the log was truncated, and replay the log."""
+    cluster = Cluster(Config(truncate_slots=10))
+    client = cluster.client()
+    turns = client.create(Turns)
+    for _ in range(given_before):
+        client.call(turns, "give")
+    cluster.run(2.0)
+    assert cluster.leader.service.replica.learner.first_slot > 0 or not given_before
+    client.call(turns, "spoil")
+    for _ in range(100):
+        client.call(turns, "give")
+    for index in range(3):  # Until no replica is left that was there when a snapshot could be taken.
+        cluster.kill(index)
+        cluster.run(6.0)
+        back = cluster.restart(index)
+        cluster.run(6.0)
+        assert back.executor.next_slot == cluster.leader.executor.next_slot
+        assert client.call(turns, "give") == given_before + 101 + index
+
+
+def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    turns = client.create(Turns)
+
+    def told() -> set[str]:
+        cluster.run(6.0)
+        followers = [node for node in cluster.nodes.values() if node is not cluster.leader]
+        return {node.service.state.trials.failure for node in followers}
+
+    assert told() == {""}
+    client.call(turns, "spoil")
+    (failure,) = told()
+    assert "because of Turns, object 1: self.turn (generator)" in failure
+    client.call(turns, "mend")
+    assert told() == {""}
+
+
+def test_snapshots_of_a_diverged_state_are_discarded() -> None:
+    cluster = Cluster()
+    turns = cluster.client().create(Turns)
+    cluster.run(2.0)
+    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
+    state = follower.service.state
+    keeps = [state.trials.kept is not None]
+    state.receive(cluster.leader.me, Reinstall(1, (cluster.leader.me,)), cluster.now_s)
+    keeps.append(state.trials.kept is not None)
+    cluster.run(2.0)
+    keeps.append(state.trials.kept is not None)
+    assert keeps == [True, False, True]
+    assert not state.is_wrong
+    assert cluster.clients[0].call(turns, "give") == 1
+
+
+def test_the_log_stays_short_though_no_snapshot_can_be_taken() -> None:
+    cluster = Cluster(Config(truncate_slots=10, max_log_bytes=40_000, max_frame_bytes=64 << 10))
+    client = cluster.client()
+    turns, register = client.create(Turns), client.create(Register)
+    client.call(turns, "spoil")
+    for _ in range(30):
+        client.call(register, "append", "x" * 3_000)
+        cluster.run(0.2)
+    assert cluster.leader.service.replica.learner.log_bytes < 30_000
+
+
+# Time and leases.
+
+
+class Watch:
+    """Has reads that use the time, and one that does not."""
+
+    @readonly
+    def read(self) -> tuple[float, float]:
+        return now(), current().effects.time_ns / 1e9
+
+    def write(self) -> tuple[float, float]:
+        return self.read()
+
+    @readonly
+    def look_away(self) -> None:
+        return None
+
+
+def test_reads_get_the_current_time_without_any_writes() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    lock, watch = client.create(Lock), client.create(Watch)
+    client.call(lock, "acquire")
+    for _ in range(3):
+        cluster.run(12.0)
+        assert client.read(watch, "read")[0] == pytest.approx(cluster.now_s)
+    (holder,) = client.read(lock, "inspect").holders
+    assert holder.for_s == pytest.approx(36.0)
+
+
+def test_time_continues_under_the_next_leader() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    lock = client.create(Lock)
+    client.call(lock, "acquire")
+    began_s = cluster.now_s
+    for _ in range(2):  # A restarted replica has not seen the time pass.
+        cluster.run(6.0)
+        index = cluster.leader.me.index
+        cluster.kill(index)
+        cluster.run(6.0)
+        cluster.restart(index)
+    (holder,) = client.read(lock, "inspect").holders
+    assert holder.for_s == pytest.approx(cluster.now_s - began_s, abs=0.3)
+
+
+def test_time_never_goes_back_if_the_next_leaders_clock_is_behind() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    watch = client.create(Watch)
+    told: list[tuple[float, float]] = []
+    for _ in range(3):
+        leader = cluster.leader
+        leader.wall_ahead_s += 100.0 / (1 + len(told))
+        cluster.run(1.0)
+        told += [client.read(watch, "read"), client.call(watch, "write"), client.read(watch, "read")]
+        cluster.kill(leader.me.index)
+        cluster.run(6.0)
+        told += [client.read(watch, "read"), client.call(watch, "write")]
+        cluster.restart(leader.me.index)
+        cluster.run(1.0)
+    for clock in zip(*told, strict=True):
+        assert list(clock) == sorted(clock)
+
+
+def test_only_reads_that_use_the_time_add_a_slot() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    watch = client.create(Watch)
+    learner = cluster.leader.service.replica.learner
+    empty = []
+    for method in ("look_away", "read", "look_away"):
+        cluster.run(1.0)
+        before = learner.next_slot
+        for _ in range(5):
+            client.submit(calling(watch, method), readonly=True)
+        cluster.settle()
+        values = [learner.value_of(slot) for slot in range(before, learner.next_slot)]
+        empty.append(sum(value is not None and not decode_batch(value).entries for value in values))
+    assert empty == [0, 1, 0]
+
+
+def test_reads_add_no_slot_to_a_full_log() -> None:
+    cluster = Cluster(Config(max_log_bytes=30_000, max_frame_bytes=64 << 10))
+    client = cluster.client()
+    watch, register = client.create(Watch), client.create(Register)
+    cluster.kill(next(index for index, node in cluster.nodes.items() if node is not cluster.leader))
+    cluster.leader.service.replica.truncation.below = 0
+    learner = cluster.leader.service.replica.learner
+    while learner.log_bytes < 30_000:
+        client.submit(calling(register, "append", "x" * 5_000))
+        cluster.settle()
+    before = learner.next_slot
+    cluster.now_s += 0.01
+    reads = [client.submit(calling(watch, method), readonly=True) for method in ("read", "look_away")]
+    cluster.settle()
+    assert learner.next_slot == before
+    assert [read in client.ended for read in reads] == [False, True]
+
+
+def test_waits_time_out_in_an_idle_ensemble() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    semaphore = client.create(Semaphore, 0)
+    started_s = cluster.now_s
+    seqs = [client.submit(calling(semaphore, "acquire", timeout=timeout)) for timeout in (1e-12, 0.5)]
+    cluster.settle()
+    cluster.run(0.4)
+    assert [seq in client.ended for seq in seqs] == [True, False]
+    while seqs[1] not in client.ended:
+        cluster.run(0.02)
+        assert cluster.now_s - started_s < 1.0
+    assert [client.result(seq) for seq in seqs] == [False, False]
+
+
+def test_a_wait_times_out_under_the_next_leader() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    semaphore = client.create(Semaphore, 0)
+    seq = client.submit(calling(semaphore, "acquire", timeout=2.0))
+    cluster.settle()
+    cluster.kill(cluster.leader.me.index)
+    cluster.run(6.0)
+    assert client.result(seq) is False
+
+
+def test_a_silent_client_loses_its_locks_and_a_live_one_keeps_them() -> None:
+    cluster = Cluster(Config(session_ttl_s=2.0))
+    silent, alive = cluster.client(), cluster.client()
+    lock, own = silent.create(Lock), alive.create(Lock)
+    silent.call(lock, "acquire")
+    alive.call(own, "acquire")
+    waiting = alive.submit(calling(lock, "acquire"))
+    cluster.run(4.0)
+    assert waiting not in alive.ended
+    cluster.cut.add(silent.me)
+    cluster.run(2.0)  # The TTL, and no more.
+    assert alive.result(waiting) is True
+    assert alive.read(own, "locked") is True
+    cluster.heal()
+    late = silent.submit(calling(lock, "release"))
+    cluster.settle()
+    assert expired(silent, late)
+
+
+def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases() -> None:
+    """Its successor may have ended the session by then."""
+    cluster = Cluster()
+    client = cluster.client()
+    keep_alive = KeepAlive(client.session.id or 0, 1)
+    service = cluster.leader.service
+
+    def answer(now_s: float) -> list[ToClient]:
+        service.to_clients.clear()
+        service.receive_client(client.me, keep_alive, now_s)
+        return service.to_clients
+
+    heard_at_s = service.replica.majority_heard_at_s
+    assert answer(heard_at_s + 0.2) == [(client.me, Kept(keep_alive.session, 1))]
+    assert answer(heard_at_s + 1.0) == []
+
+
+def test_a_new_leader_restarts_all_leases() -> None:
+    cluster = Cluster(Config(session_ttl_s=2.0))
+    client = cluster.client()
+    counter = client.create(Counter)
+    cluster.cut.add(client.me)
+    cluster.run(1.7)
+    cluster.kill(cluster.leader.me.index)
+    cluster.run(1.0)
+    cluster.heal()
+    cluster.run(1.0)
+    assert client.call(counter, "increment") == 1
+
+
+@pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
+def test_reads_renew_the_lease_unless_a_gateway_sends_them(role: Role) -> None:
+    """Ray may run calls of a dead process."""
+    cluster = Cluster()
+    client = cluster.client()
+    counter = client.create(Counter)
+    assert client.session.id is not None
+    service = cluster.leader.service
+    lease = service._leases[client.session.id]
+    before_s = lease.until_s
+    cluster.now_s += 1.0
+    sender = client.me if role is Role.CLIENT else Member(role, 9, 9)
+    service.receive_client(
+        sender, Read(entry_of(client, -7, encode_message(calling(counter, "getvalue")))), cluster.now_s
+    )
+    assert (lease.until_s > before_s) == (role is Role.CLIENT)
+
+
+def test_a_pause_of_the_leader_does_not_expire_sessions() -> None:
+    cluster = Cluster(Config(session_ttl_s=2.0))
+    client = cluster.client()
+    counter = client.create(Counter)
+    cluster.run(1.0)
+    cluster.now_s += 60.0
+    cluster.run(3.0)
+    assert client.call(counter, "increment") == 1
+
+
+# Announcements of the leader to clients.
+
+
+@pytest.mark.parametrize("kind", [Role.CLIENT, Role.GATEWAY])
+def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role) -> None:
+    cluster = Cluster()
+    newcomer = Member(kind, 9, 9)
+    service = cluster.leader.service
+    service.connected(newcomer, cluster.now_s)
+    assert service.to_clients == [(newcomer, Leading())]
+    service.to_clients.clear()
+    isolate_acceptors(cluster)
+    while service.replica.is_leader:
+        cluster.now_s += 0.1
+        service.tick(cluster.now_s)
+    assert service.to_clients == [(newcomer, NotLeader(None, False))]
+    service.disconnected(newcomer, cluster.now_s)
+    assert newcomer not in service._clients
+
+
+def test_gateways_can_probe_the_leader() -> None:
+    """A gateway has no session, and calls that are parked with an idle leader hear nothing for hours."""
+    cluster = Cluster()
+    service = cluster.leader.service
+    gateway = Member(Role.GATEWAY, 3, 9)
+    service.to_clients.clear()
+    service.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
+    assert service.to_clients == [(gateway, Kept(0, 17))]

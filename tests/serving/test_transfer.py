@@ -1,0 +1,310 @@
+"""Snapshots between replicas: their transfer in chunks over lossy links, and the schedule of those on disk."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import Learner
+from concoord_ray.paxos.messages import Progress, SnapshotChunk, SnapshotComing, SnapshotPull
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.serving import transfer
+from concoord_ray.serving.transfer import KEEP_S, Snapshot, SnapshotSchedule, SnapshotSink, SnapshotSource
+from tests.paxos.pieces import NOOP, replica, view
+
+CONFIG = Config()
+ME, ONE, OTHER = replica(0), replica(1), replica(2)
+WHOLE = Snapshot(50, ChunkedBytes([bytes(range(40)), bytes(range(40, 95))]))
+
+
+@pytest.fixture(autouse=True)
+def many_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 10)
+
+
+def source(snapshot: Snapshot = WHOLE) -> SnapshotSource:
+    made = SnapshotSource()
+    made.pull(ME, SnapshotPull(0, -1, 0), 0, snapshot.slot, 0.0)
+    made.made(snapshot, 0.0)
+    return made
+
+
+def transferred(sink: SnapshotSink, sources: dict[int, SnapshotSource], loss: float, seed: int = 0) -> Snapshot:
+    """Pull a whole snapshot over a network that loses messages."""
+    rng = random.Random(seed)
+    now_s = 0.0
+    for _ in range(20_000):
+        now_s += 0.05
+        asking = sink.tick(0, tuple(replica(index) for index in sources), now_s)
+        while asking:
+            (to, pull), *asking = asking
+            answer = sources[to.index].pull(ME, pull, 0, 50, now_s) if rng.random() >= loss else None
+            if isinstance(answer, SnapshotChunk) and rng.random() >= loss:
+                whole, asking = sink.receive(to, answer, 0, now_s)
+                if whole is not None:
+                    return whole
+    raise AssertionError("it never becomes whole")
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.3, 0.5])
+def test_a_snapshot_arrives_whole(loss: float) -> None:
+    assert transferred(SnapshotSink(CONFIG), {1: source()}, loss) == WHOLE
+
+
+def test_a_snapshot_is_taken_on_request_and_dropped_without_requests() -> None:
+    one = SnapshotSource()
+    assert one.pull(ME, SnapshotPull(3, -1, 0), 0, 50, 0.0) == SnapshotComing(3)
+    wanted = [one.is_wanted]
+    assert one.made(WHOLE, 1.0) == [(ME, SnapshotChunk(50, 1, 0, 95, bytes(range(10))))]
+    wanted.append(one.is_wanted)
+    assert wanted == [True, False]
+    assert one.pull(OTHER, SnapshotPull(3, 1, 90), 0, 60, 2.0) == SnapshotChunk(50, 1, 90, 95, bytes(range(90, 95)))
+    one.tick(2.0 + KEEP_S + 0.1)
+    assert one.pull(OTHER, SnapshotPull(3, 1, 90), 0, 60, 20.0) == SnapshotComing(3)
+    assert one.is_wanted
+
+
+def test_a_snapshot_older_than_the_log_is_not_sent() -> None:
+    """A replica restored from it would lack slots that have been dropped from the log."""
+    one = source()
+    assert one.pull(ME, SnapshotPull(3, -1, 0), 51, 80, 1.0) == SnapshotComing(3)
+    assert one.is_wanted
+
+
+def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
+    """A retired replica may be the only one that still has its state."""
+    sink = SnapshotSink(CONFIG)
+    ((to, pull),) = sink.tick(7, (ONE, OTHER), 0.0)
+    assert to == ONE
+    answer = SnapshotSource().pull(ME, pull, 0, 7, 0.0)
+    assert isinstance(answer, SnapshotChunk)
+    assert sink.receive(ONE, answer, 7, 0.0) == (None, [])
+    ((to, _),) = sink.tick(7, (ONE, OTHER), 0.02)
+    assert to == OTHER
+
+
+def test_a_silent_source_is_replaced_by_another() -> None:
+    silent = SnapshotSource()
+    assert transferred(SnapshotSink(CONFIG), {1: silent, 2: source()}, 0.0) == WHOLE
+
+
+def begun(sink: SnapshotSink, one: SnapshotSource) -> SnapshotPull:
+    """Receive the first chunk, and return the request for the next."""
+    ((to, pull),) = sink.tick(0, (ONE,), 0.0)
+    first = one.pull(ME, pull, 0, 50, 0.0)
+    assert isinstance(first, SnapshotChunk)
+    _, ((_, following),) = sink.receive(to, first, 0, 0.0)
+    return following
+
+
+@pytest.mark.parametrize("slot", [50, 60])
+def test_the_transfer_restarts_if_the_source_has_taken_another_snapshot(slot: int) -> None:
+    """Even one of the same slot: chunks of two snapshots are never mixed."""
+    sink, one = SnapshotSink(CONFIG), source()
+    pull = begun(sink, one)
+    assert (pull.number, pull.offset) == (1, 10)
+    later = Snapshot(slot, ChunkedBytes([b"another" * 9]))
+    one.made(later, 0.1)
+    assert one.pull(ME, pull, 0, 60, 0.1) == SnapshotComing(0)
+    ((_, chunk),) = one.made(later, 0.2)
+    whole, asking = sink.receive(ONE, chunk, 0, 0.2)
+    assert whole is None
+    assert [pull.offset for _, pull in asking] == [0]
+    assert transferred(sink, {1: one}, 0.0) == later
+
+
+def asked_at(sink: SnapshotSink, until_s: float) -> list[float]:
+    """Return the times at which the sink asks if nothing arrives."""
+    times = [step / 100 for step in range(1, int(until_s * 100))]
+    return [now_s for now_s in times if sink.tick(0, (ONE,), now_s)]
+
+
+def test_chunks_are_not_requested_again_too_soon_over_slow_links() -> None:
+    """Otherwise copies fill a link on which a chunk takes longer than the pause between requests."""
+    sink, one = SnapshotSink(CONFIG), source()
+    pull = begun(sink, one)
+    chunk = one.pull(ME, pull, 0, 50, 0.0)
+    assert isinstance(chunk, SnapshotChunk)
+    assert len(asked_at(sink, 1.0)) <= 2
+    sink.receive(ONE, chunk, 0, 1.0)  # It took a second.
+    sink.tick(0, (ONE,), 1.0)
+    again = [1 + step / 100 for step in range(1, 500) if sink.tick(0, (ONE,), 1 + step / 100)]
+    assert again[0] >= 4.9
+
+
+def test_a_source_that_is_taking_a_snapshot_is_given_time() -> None:
+    """This may take longer than the timeout for silent sources, and the next source would have to take one too."""
+    sink = SnapshotSink(CONFIG)
+    sink.tick(0, (ONE, OTHER), 0.0)
+    asked = set()
+    for step in range(1, 30):
+        asked |= {to for to, _ in sink.tick(0, (ONE, OTHER), float(step))}
+        sink.wait(ONE, float(step))
+    assert asked == {ONE}
+    for step in range(30, 120):  # But not forever.
+        asked |= {to for to, _ in sink.tick(0, (ONE, OTHER), float(step))}
+        sink.wait(ONE, float(step))
+    assert asked == {ONE, OTHER}
+
+
+def test_chunks_of_another_source_or_offset_are_ignored() -> None:
+    sink = SnapshotSink(CONFIG)
+    sink.tick(0, (ONE,), 0.0)
+    assert sink.receive(OTHER, SnapshotChunk(50, 1, 0, 95, bytes(10)), 0, 0.0) == (None, [])
+    assert sink.receive(ONE, SnapshotChunk(50, 1, 20, 95, bytes(10)), 0, 0.0) == (None, [])
+
+
+def test_chunks_beyond_the_announced_size_are_ignored() -> None:
+    sink = SnapshotSink(CONFIG)
+    sink.tick(0, (ONE,), 0.0)
+    assert sink.receive(ONE, SnapshotChunk(50, 1, 0, 15, bytes(10)), 0, 0.0)[1]
+    assert sink.receive(ONE, SnapshotChunk(50, 1, 10, 15, bytes(10)), 0, 0.0) == (None, [])
+    assert sink.receive(ONE, SnapshotChunk(50, 1, 10, 15, b""), 0, 0.0) == (None, [])
+    whole, _ = sink.receive(ONE, SnapshotChunk(50, 1, 10, 15, bytes(5)), 0, 0.0)
+    assert whole == Snapshot(50, ChunkedBytes([bytes(15)]))
+
+
+# The schedule of a replica's snapshots to its disk.
+
+
+SCHEDULED = Config(storage="/data", snapshot_log_bytes=1000)
+EMPTY = Learner()
+
+
+def follower(applied_slot: int = 10, first_slot: int = 0) -> Replica:
+    one = Replica(
+        replica(0), view(epoch=1, first_slot=first_slot), SCHEDULED, noop=NOOP, rng=random.Random(0), now_s=0.0
+    )
+    one.truncation.applied_slot = applied_slot
+    return one
+
+
+def leading(*others: int) -> Replica:
+    """Return a leader that hears from these replicas."""
+    one = follower()
+    one.leader.is_leading = True
+    for index in others:
+        one.truncation.progressed(replica(index), Progress(1, 10, 0), 0.0)
+    return one
+
+
+def grown(size_bytes: int = 1000) -> SnapshotSchedule:
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.logged(1, size_bytes)
+    return schedule
+
+
+def test_a_snapshot_is_due_once_the_log_has_grown() -> None:
+    assert not grown(999).is_due(follower())
+    assert grown(1000).is_due(follower())
+
+
+def test_no_snapshot_is_due_before_the_log_is_as_large_as_the_last_one() -> None:
+    schedule = grown(4000)
+    schedule.found(5, 5000)
+    assert not schedule.is_due(follower())
+    schedule.logged(1, 1000)
+    assert schedule.is_due(follower())
+
+
+def test_a_snapshot_is_due_after_many_small_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transfer, "_LOG_SLOTS", 100)
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.logged(99, 0)
+    assert not schedule.is_due(follower())
+    schedule.logged(1, 0)
+    assert schedule.is_due(follower())
+    schedule.found(5, 5000)
+    schedule.logged(399, 0)
+    assert not schedule.is_due(follower()), "a large snapshot costs more than to go through so many again"
+    schedule.logged(1, 0)
+    assert schedule.is_due(follower())
+
+
+def test_a_snapshot_is_due_before_the_log_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full log accepts no slots, and only snapshots let it be truncated, so it would stay full."""
+    monkeypatch.setattr(transfer, "_LOG_SLOTS", 10)
+    config = Config(storage="/data", snapshot_log_bytes=1000, max_log_bytes=8000)
+    schedule = SnapshotSchedule(config)
+    schedule.found(5, 100_000)
+    schedule.logged(50, 1999)
+    assert not schedule.is_due(follower()), "a slot takes no more of the log than its value"
+    schedule.logged(1, 1)
+    assert schedule.is_due(follower())
+    assert schedule.begin(10, EMPTY)
+    schedule.written(10, 100_000)
+    schedule.logged(1, 1999)
+    assert not schedule.is_due(follower(applied_slot=20))
+    schedule.logged(1, 1)
+    assert schedule.is_due(follower(applied_slot=20))
+
+
+def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
+    """Otherwise a log that fills up meanwhile would stay full."""
+    config = Config(storage="/data", snapshot_log_bytes=1000, max_log_bytes=8000)
+    schedule = SnapshotSchedule(config)
+    one = follower(applied_slot=20)
+    for slot in range(20):
+        one.learner.learn(slot, bytes(400), is_final=True)
+    one.learner.ready()
+    schedule.logged(20, 8000)
+    assert schedule.begin(2, one.learner)
+    schedule.written(2, 100_000)
+    assert schedule.is_due(one)
+
+
+def test_no_snapshot_is_due_without_new_slots() -> None:
+    schedule = grown()
+    schedule.found(10, 1)
+    assert not schedule.is_due(follower(applied_slot=10))
+
+
+def test_a_snapshot_is_due_at_once_when_an_epoch_has_begun() -> None:
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.found(4, 1)
+    assert schedule.is_due(follower(first_slot=5))
+    schedule.found(5, 1)
+    assert not schedule.is_due(follower(first_slot=5))
+
+
+def test_a_snapshot_is_due_at_once_after_a_restore_from_another_replica() -> None:
+    one = follower(applied_slot=20)
+    one.learner.jump(20)  # As after a snapshot from another replica.
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.found(10, 1)
+    assert schedule.is_due(one)
+    schedule.found(20, 1)
+    assert not schedule.is_due(one)
+
+
+def test_the_leader_takes_no_snapshots_while_two_others_are_present() -> None:
+    assert not grown().is_due(leading(1, 2))
+
+
+def test_the_leader_takes_snapshots_while_fewer_than_two_others_are_present() -> None:
+    """Two disks must hold a snapshot before another view change can come while a replica is away."""
+    assert grown().is_due(leading(1))
+    assert grown().is_due(leading())
+
+
+def test_snapshots_are_written_one_at_a_time_and_only_for_newer_slots() -> None:
+    schedule = grown()
+    assert schedule.begin(10, EMPTY)
+    assert not schedule.begin(11, EMPTY)
+    assert not schedule.is_due(follower(applied_slot=20))
+    assert schedule.durable_slot == 0, "what is being written may be lost"
+    schedule.written(10, 300)
+    assert schedule.durable_slot == 10
+    assert not schedule.begin(10, EMPTY)
+    assert not schedule.is_due(follower(applied_slot=20)), "the log has not grown since"
+
+
+def test_a_discarded_snapshot_is_replaced_at_once() -> None:
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.found(10, 5000)
+    schedule.discarded()
+    assert schedule.durable_slot == 0
+    assert schedule.is_due(follower(applied_slot=10))

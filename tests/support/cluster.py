@@ -1,0 +1,261 @@
+"""An ensemble in memory: acceptors, replicas with their services and executors, and clients.
+
+The network is perfect and instant except where a test cuts it (``cut``); time passes only in ``run``. For tests of all
+the cores together; the simulator in ``tests.sim`` is for faults and schedules.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from concoord_ray.client.session import ClientSession, Ending, Failed, RequestSender
+from concoord_ray.config import Config
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.paxos.acceptor import Acceptor
+from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import NOOP, Command, Entry
+from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.serving.service import Service
+from concoord_ray.serving.transfer import Snapshot
+from tests.machine.log import calling, creation, result
+
+TICK_S = 0.02
+
+
+class Node:
+    """One replica's process."""
+
+    def __init__(self, me: Member, view: View, config: Config, now_s: float) -> None:
+        self.me = me
+        rng = random.Random(me.incarnation)
+        self.service = Service(Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s), config, now_s)
+        self.executor = StateMachine("here", config)
+        #: Seconds by which its wall clock is ahead of the others'.
+        self.wall_ahead_s = 0.0
+        #: While True, slots are decided but not executed, as if user code took long.
+        self.is_stuck = False
+        self._undone: list[tuple[int, bytes]] = []
+
+    def execute(self, now_s: float) -> None:
+        replica, service = self.service.replica, self.service
+        self._undone += [(decided.slot, decided.value) for decided in replica.outputs.decisions]
+        replica.outputs.decisions = []
+        if self.is_stuck:
+            return
+        if service.state.install is not None:
+            self.executor.restore(service.state.install)
+            service.state.install = None
+        reads, service.readings.ready = service.readings.ready, []
+        for slot, value in self._undone:
+            self.executor.apply(slot, value)
+        self._undone = []
+        service.executed(self.executor.take_applied(), now_s)
+        if service.state.wants_snapshot or service.state.wants_trial:
+            self._take_snapshot(now_s)
+        for reading in reads:
+            service.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
+
+    def _take_snapshot(self, now_s: float) -> None:
+        executor, state = self.executor, self.service.state
+        try:
+            snapshot = executor.snapshot(executor.stop_sign)
+        except SnapshotFailed as error:
+            state.failed(str(error), now_s)
+        else:
+            state.made(Snapshot(executor.next_slot, snapshot), now_s)
+
+
+class Client:
+    """A client process with a session, and the endings of its calls."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        self.me = Member(Role.CLIENT, 0, 900 + number)
+        self.cluster = cluster
+        self.requests = RequestSender(cluster.config, cluster.now_s)
+        self.session = ClientSession(
+            self.requests, cluster.config, nonce=self.me.incarnation, description="a test", now_s=cluster.now_s
+        )
+        self.ended: dict[int, Ending] = {}
+
+    def submit(self, command: Command, *, readonly: bool = False) -> int:
+        entry = self.session.entry(command, readonly=readonly)
+        self.requests.submit(Read(entry) if readonly else Request(entry), self.cluster.now_s)
+        return entry.seq
+
+    def result(self, seq: int) -> Any:
+        ending = self.ended[seq]
+        assert isinstance(ending, Reply), ending
+        return result(ending)
+
+    def create(self, cls: type, *args: Any) -> int:
+        seq = self.submit(creation(cls, *args))
+        self.cluster.settle()
+        object_id = self.result(seq).object_id
+        assert isinstance(object_id, int)
+        return object_id
+
+    def call(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> Any:
+        seq = self.submit(calling(object_id, method, *args, **kwargs))
+        self.cluster.settle()
+        return self.result(seq)
+
+    def read(self, object_id: int, method: str) -> Any:
+        seq = self.submit(calling(object_id, method), readonly=True)
+        self.cluster.settle()
+        return self.result(seq)
+
+    def take_endings(self) -> None:
+        endings, self.requests.endings = self.requests.endings, []
+        for ending in endings:
+            if self.session.is_opening(ending):
+                assert isinstance(ending, Reply), ending
+                self.session.opened(result(ending))
+                continue
+            assert ending.seq not in self.ended, "a call ended twice"
+            self.ended[ending.seq] = ending
+            if ending.seq > 0 and not isinstance(ending, Failed):
+                self.session.acknowledge(ending.seq, self.cluster.now_s)
+
+
+class Cluster:
+    """Three acceptors and three replicas with an elected leader."""
+
+    def __init__(self, config: Config | None = None) -> None:
+        self.config = config or Config()
+        self.now_s = 100.0
+        acceptors = tuple(Member(Role.ACCEPTOR, index, 100 + index) for index in range(self.config.acceptors))
+        replicas = tuple(Member(Role.REPLICA, index, 200 + index) for index in range(self.config.replicas))
+        self.view = View(0, acceptors, tuple(range(self.config.replicas)))
+        self.acceptors = {member: Acceptor(member, page_bytes=1 << 20) for member in acceptors}
+        for acceptor in self.acceptors.values():
+            acceptor.join(self.view)
+        self.nodes = {member.index: Node(member, self.view, self.config, self.now_s) for member in replicas}
+        for node in self.nodes.values():
+            node.service.replica.set_members(acceptors, replicas)
+        self.clients: list[Client] = []
+        #: Isolated members, and pairs of members that cannot reach each other.
+        self.cut: set[Member | frozenset[Member]] = set()
+        self.run(1.0)
+
+    @property
+    def leader(self) -> Node:
+        (leader,) = [node for node in self.nodes.values() if node.service.replica.is_leader and node.me not in self.cut]
+        return leader
+
+    def client(self, *, is_open: bool = True) -> Client:
+        client = Client(self, len(self.clients))
+        self.clients.append(client)
+        for node in self.nodes.values():
+            node.service.connected(client.me, self.now_s)
+        client.session.open(self.now_s)
+        if is_open:
+            self.settle()
+            assert client.session.id is not None
+        return client
+
+    def kill(self, index: int) -> None:
+        """End a replica's process and close its connections."""
+        dead = self.nodes.pop(index)
+        for node in self.nodes.values():
+            node.service.disconnected(dead.me, self.now_s)
+        for client in self.clients:
+            client.requests.disconnected(index, self.now_s)
+
+    def restart(self, index: int) -> Node:
+        """Replace a replica by an empty one with another incarnation."""
+        node = Node(Member(Role.REPLICA, index, 2000 + index), self.view, self.config, self.now_s)
+        self.nodes[index] = node
+        members = tuple(other.me for other in self.nodes.values())
+        for other in self.nodes.values():
+            other.service.replica.set_members(tuple(self.acceptors), members)
+            if other is not node:
+                other.service.connected(node.me, self.now_s)
+                node.service.connected(other.me, self.now_s)
+        for client in self.clients:
+            node.service.connected(client.me, self.now_s)
+        return node
+
+    def heal(self) -> None:
+        """Undo all cuts, and connect the clients again."""
+        self.cut.clear()
+        for node in self.nodes.values():
+            for client in self.clients:
+                node.service.connected(client.me, self.now_s)
+
+    def run(self, seconds: float) -> None:
+        """Advance the time, tick by tick."""
+        for _ in range(round(seconds / TICK_S)):
+            self.now_s += TICK_S
+            for node in self.nodes.values():
+                node.service.tick(self.now_s)
+            for client in self.clients:
+                client.requests.tick(self.now_s)
+                client.session.tick(self.now_s)
+            self.settle()
+
+    def settle(self) -> None:
+        """Deliver all messages, and those sent in response."""
+        for _ in range(1000):
+            if not self._turn():
+                return
+        raise AssertionError("the cluster does not come to rest")
+
+    def _turn(self) -> bool:
+        moved = False
+        for node in list(self.nodes.values()):
+            service = node.service
+            service.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+            node.execute(self.now_s)
+            moved |= service.wants_flush()
+            taken = service.replica.outputs.take()
+            assert not taken.decisions
+            for send in taken.send:
+                for to in send.to:
+                    moved |= self._to_member(node.me, to, send.message)
+            to_clients, service.to_clients = service.to_clients, []
+            for to, message in to_clients:
+                for client in self.clients:
+                    if client.me == to and self._reach(node.me, to):
+                        if isinstance(message, Kept):
+                            client.session.kept(message)
+                        client.requests.receive(node.me.index, message, self.now_s)
+                        moved = True
+        for member, acceptor in self.acceptors.items():
+            for send in acceptor.outputs.take().send:
+                for to in send.to:
+                    moved |= self._to_member(member, to, send.message)
+        for client in self.clients:
+            client.take_endings()
+            outbox, client.requests.outbox = client.requests.outbox, []
+            for index, message in outbox:
+                receiver = self.nodes.get(index)
+                if receiver is not None and self._reach(client.me, receiver.me):
+                    assert isinstance(message, (Request, Read, KeepAlive))
+                    receiver.service.receive_client(client.me, message, self.now_s)
+                    moved = True
+        return moved
+
+    def _to_member(self, source: Member, to: Member, message: Any) -> bool:
+        if not self._reach(source, to):
+            return False
+        if to in self.acceptors:
+            assert isinstance(message, (P1a, P2a, Ping))
+            self.acceptors[to].receive(source, message)
+            return True
+        node = self.nodes.get(to.index)
+        if node is None or node.me != to:
+            return False
+        node.service.receive_peer(source, message, self.now_s)
+        return True
+
+    def _reach(self, one: Member, other: Member) -> bool:
+        return self.cut.isdisjoint((one, other, frozenset((one, other))))
+
+
+def entry_of(client: Client, seq: int, command: bytes = b"") -> Entry:
+    """Return an entry of the client's session without sending it."""
+    assert client.session.id is not None
+    return Entry(client.session.id, seq, (), command)

@@ -1,0 +1,148 @@
+"""An ensemble in this process, without Ray: the shipped roles, over real connections on the loopback interface.
+
+For tests of connections, clients and endpoints. It starts in a few hundredths of a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Coroutine, Iterator
+from typing import Any, TypeVar
+
+from concoord_ray.classic.ticket import Ticket
+from concoord_ray.client.client import Client
+from concoord_ray.client.gateway import GatewayRole
+from concoord_ray.config import Config
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.net.handshake import Address
+from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.roles.acceptor import AcceptorRole
+from concoord_ray.roles.directory import Boot, Directory, HostInfo
+from concoord_ray.roles.registry import RegistryRole
+from concoord_ray.roles.replica import ReplicaRole
+from tests.machine.log import creation
+
+T = TypeVar("T")
+PATIENCE_S = 20.0
+_ROLES: dict[Role, Any] = {
+    Role.ACCEPTOR: AcceptorRole,
+    Role.GATEWAY: GatewayRole,
+    Role.REGISTRY: RegistryRole,
+    Role.REPLICA: ReplicaRole,
+}
+
+
+class Members:
+    """The members and a client of an ensemble. Implements ``roles.directory.Discovery`` for them."""
+
+    def __init__(self, name: str = "here", *, acceptors: int = 1, replicas: int = 1, **settings: Any) -> None:
+        self.config = Config(acceptors=acceptors, replicas=replicas, **settings)
+        self.name = name
+        self.ensemble = os.urandom(16).hex()
+        self._secret = os.urandom(32)
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="members", daemon=True)
+        self._thread.start()
+        self._view: asyncio.Future[View] = self._loop.create_future()
+        self.roles: dict[tuple[Role, int], Any] = {}
+        for role, count in ((Role.REGISTRY, 1), (Role.ACCEPTOR, acceptors), (Role.REPLICA, replicas)):
+            for index in range(count):
+                self.start(role, index)
+        voters = tuple(self.roles[Role.ACCEPTOR, index].node.me for index in range(acceptors))
+        self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas))))
+        self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")
+        self.client.learn(self.directory())
+        self.client.start()
+
+    def boot(self, role: Role, index: int) -> Boot:
+        """Return the start parameters of a member or client."""
+        return Boot(self.name, self.ensemble, self._secret, self.config, role, index, "concoord", run_id="first")
+
+    def start(self, role: Role, index: int) -> None:
+        """Start a member, also in the place of one that was stopped."""
+
+        async def begin() -> None:
+            place = HostInfo("127.0.0.1", "a node", os.getpid())
+            made = self.roles[role, index] = _ROLES[role](self.boot(role, index), place, self)
+            await made.start()
+
+        self._run(begin())
+
+    def stop(self, role: Role, index: int) -> None:
+        """Stop a member."""
+        self._run(self.roles.pop((role, index)).stop())
+
+    def close(self) -> None:
+        """Stop the client and all members."""
+        self.client.close()
+        for role, index in list(self.roles):
+            self.stop(role, index)
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def directory(self) -> Directory:
+        """Return the directory of all members."""
+
+        async def reports() -> Directory:
+            return Directory(tuple(role.node.own_report() for role in self.roles.values()))
+
+        return self._run(reports())
+
+    def applied_slots(self) -> list[int]:
+        """Return each replica's applied slot."""
+        return [each.applied_slot for each in self.directory().members if each.member.role is Role.REPLICA]
+
+    def state(self, index: int = 0, *, load: bool = False) -> StateMachine:
+        """Return a copy of a replica's state."""
+        executor = StateMachine(self.ensemble)
+        executor.restore(self._run(self.roles[Role.REPLICA, index].snapshot(max(self.applied_slots()))), load=load)
+        return executor
+
+    def another_client(self) -> Client:
+        """Return a new client, as of another process."""
+        client = Client(self.boot(Role.CLIENT, 0), None, "another test")
+        client.learn(self.directory())
+        client.start()
+        return client
+
+    def create(self, cls: type, *args: Any, name: str | None = None) -> ObjectInfo:
+        """Create an object of a class."""
+        info: ObjectInfo = self.client.call(creation(cls, *args, name=name))
+        return info
+
+    def ticket(self, info: ObjectInfo | None = None) -> Ticket:
+        """Return a ticket for an object, or for none."""
+        name = "" if info is None or info.name is None else info.name
+        return Ticket(self.boot(Role.CLIENT, 0), self.directory(), name, info)
+
+    def _run(self, steps: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(steps, self._loop).result(PATIENCE_S)
+
+    # roles.directory.Discovery
+
+    async def view(self) -> View:
+        return await asyncio.shield(self._view)
+
+    async def registries(self) -> dict[int, tuple[Address, int]]:
+        return Directory(
+            tuple(
+                role.node.own_report()
+                for (kind, _), role in self.roles.items()
+                if kind is Role.REGISTRY and role.node._address is not None
+            )
+        ).registries()
+
+
+@contextlib.contextmanager
+def members(**settings: Any) -> Iterator[Members]:
+    """Run an ensemble for the length of a block."""
+    made = Members(**settings)
+    try:
+        yield made
+    finally:
+        made.close()
