@@ -178,9 +178,9 @@ class Readings:
     All unanswered reads are bounded in number and size.
 
     A read that looks at the clock gets a time that is in the log. If no slot stamped after its arrival is applied yet,
-    ``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the read
-    again once that is applied. So the read has a place among the log's slots, with the state and time of that place.
-    Hence, whoever leads, and whatever the replicas' clocks say:
+    ``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the
+    read again once that is applied. So the read has a place among the log's slots, with the state and time of that
+    place. Hence, whoever leads, and whatever the replicas' clocks say:
 
     - a read sees the leader's time at some moment between its call and its answer. (While a new leader's clock is
       behind times already given out, time stands still.)
