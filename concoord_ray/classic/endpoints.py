@@ -50,7 +50,7 @@ class _Leased(Primitive):
     def __init__(self) -> None:
         self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``."""
         self.served.pop(scope, None)
 

@@ -325,14 +325,14 @@ class Calls:
             for scope in scopes:
                 for primitive in list(session.holdings.get(scope, ())):
                     if self._may_run(primitive, "losing"):
-                        primitive.losing(scope)
+                        primitive._losing(scope)
 
     def _release(self, session: Session, scopes: list[Scope]) -> None:
         with entered(self._own_context()):
             for scope in scopes:
                 for primitive in session.holdings.pop(scope, ()):
                     if self._may_run(primitive, "release_scope"):
-                        primitive.release_scope(scope)
+                        primitive._release_scope(scope)
 
     def _cancel(self, session: Session, command: Cancel) -> CancelResult:
         seq = command.seq
@@ -359,7 +359,7 @@ class Calls:
         with entered(self._own_context()):
             for grant in reversed(grants):
                 if self._may_run(grant.primitive, "give_back"):
-                    grant.primitive.give_back(grant.detail)
+                    grant.primitive._give_back(grant.detail)
 
     def _withdraw(self, waiters: Collection[Waiter]) -> None:
         """Take waiters out of their queues for good. The caller answers their calls.
@@ -372,7 +372,7 @@ class Calls:
         with entered(self._own_context()):
             for waiter in waiters:
                 if self._may_run(waiter.primitive, "gone"):
-                    waiter.primitive.gone(waiter)
+                    waiter.primitive._gone(waiter)
 
     def _may_run(self, primitive: Primitive, hook: str) -> bool:
         """Return whether an object still has a primitive, and blame it for a hook, which may reach user code."""
@@ -428,10 +428,10 @@ class Calls:
             waiter.queue.remove(waiter)
         with entered(self._own_context()):
             for waiter in frozen.waiters:
-                waiter.primitive.gone(waiter)
+                waiter.primitive._gone(waiter)
             self._give_back(frozen.void_grants)
             for scope, primitive in ended:
-                primitive.release_scope(scope)
+                primitive._release_scope(scope)
 
     # Timers.
 
@@ -449,7 +449,7 @@ class Calls:
                     continue
                 mark(due.object_id, f"the timeout of {due.method}")
                 due.queue.remove(due)
-                result = due.primitive.timed_out(due)
+                result = due.primitive._timed_out(due)
                 if result is not PARKED:
                     self.answer(due, result)
         return fired
@@ -458,7 +458,7 @@ class Calls:
         """Ring an alarm. ``growth`` has how many more timers each object has set in this slot than have rung."""
         owner, before = owner_of(alarm), self._timers.n_set
         if self._may_run(alarm.primitive, "rings"):
-            alarm.primitive.rings(alarm)
+            alarm.primitive._rings(alarm)
         growth[owner] = growth.get(owner, 0) + self._timers.n_set - before - 1
         if growth[owner] > _MAX_TIMER_GROWTH:
             raise CallbackFailed from Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")

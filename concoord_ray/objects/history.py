@@ -112,11 +112,11 @@ class History(Primitive):
             return parked
         return [self._changes[each] for each in range(version + 1, self.version + 1)[:_CHANGES_PER_REPLY]]
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
+    def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
         """See ``Primitive``."""
         return []
 

@@ -246,31 +246,31 @@ class DLock(Primitive):
 
     # The interface of ``Primitive``.
 
-    def held(self) -> tuple[int, Iterable[Held]]:
+    def _held(self) -> tuple[int, Iterable[Held]]:
         """See ``Primitive``."""
         if self._holder is None:
             return 0, ()
         return 1, (Held(self._holder, self._since_ns, self._token, self._depth),)
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``. Calls of ``lost`` do not wait for a grant."""
         return (self.queue,)
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. The result is False, or 0 for a token."""
         return 0 if waiter.note.fenced else False
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``."""
         self.undo(grant)
         self.admit()
 
-    def losing(self, scope: Scope) -> None:
+    def _losing(self, scope: Scope) -> None:
         """See ``Primitive``."""
         if self._holder is not None and self._holder.scope == scope:
             self._tell_watchers(True)
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``."""
         if self._holder is None or self._holder.scope != scope:
             return
@@ -285,7 +285,7 @@ class DLock(Primitive):
             self._end_grant(taken=True)
             self._hand_to(heir)
 
-    def rings(self, alarm: Alarm) -> None:
+    def _rings(self, alarm: Alarm) -> None:
         """See ``Primitive``. The lingering is over."""
         self.free(taken=True)
 
@@ -354,12 +354,12 @@ class DRLock(DLock):
 
     # The interface of ``Primitive``.
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``."""
         self._acquires_no_more(waiter)
-        return super().timed_out(waiter)
+        return super()._timed_out(waiter)
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._acquires_no_more(waiter)
 
@@ -446,11 +446,11 @@ class DMultiLock(Primitive):
         if refused:
             raise RuntimeError(f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}")
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``."""
         return 0 if waiter.note.fenced else False
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``."""
         for lock in self._locks:
             lock.undo(grant)
@@ -549,26 +549,26 @@ class DCondition(Primitive):
 
     # The interface of ``Primitive``.
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``. Notified waiters are in the lock's queue instead."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. The result is False, once the waiter has the lock again."""
         return self._lock.readmit(waiter, waiter.note._replace(result=False))
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``. If the waiter had been notified, the next one is instead."""
         if waiter.queue is not self._queue and waiter.note.result:
             self._notify_first()
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``. The cancelled wait had its lock again already."""
-        self._lock.give_back(grant)
+        self._lock._give_back(grant)
         if grant.notified:
             self._notify_first()
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``. The lock handles this: the condition itself holds nothing."""
 
     def _check_owned(self, call: CallContext, what: str) -> None:
@@ -656,32 +656,32 @@ class DRWLock(Primitive):
 
     # The interface of ``Primitive``.
 
-    def held(self) -> tuple[int, Iterable[Held]]:
+    def _held(self) -> tuple[int, Iterable[Held]]:
         """See ``Primitive``."""
         return len(self._holds), (Held(owner, hold.since_ns) for owner, hold in self._holds.items())
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. The calls behind it may be granted now."""
-        self.gone(waiter)
+        self._gone(waiter)
         return False
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._waiting.pop(waiter.owner, None)
         self._admit()
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``."""
         hold = self._holds.get(grant.owner)
         if hold is not None and hold.number == grant.number:
             self._drop(grant.owner)
             self._admit()
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``."""
         for owner in [owner for owner in self._holds if owner.scope == scope]:
             current().effects.released(self._holds.pop(owner).since_ns)
@@ -768,7 +768,7 @@ class DEvent(Primitive):
         """Return who waits."""
         return inspect(self)
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
@@ -817,7 +817,7 @@ class DCountDownLatch(Primitive):
         """Return who waits."""
         return inspect(self)
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
@@ -895,11 +895,11 @@ class DBarrier(Primitive):
         """Return who waits."""
         return inspect(self)
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. A timeout breaks the barrier."""
         self.abort()
         return Raised(BrokenBarrierError())

@@ -174,24 +174,24 @@ class DQueue(Primitive):
 
     # The interface of ``Primitive``.
 
-    def held(self) -> tuple[int, Iterable[Held]]:
+    def _held(self) -> tuple[int, Iterable[Held]]:
         """See ``Primitive``."""
         return (0, ()) if self._holdings is None else self._holdings.held()
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return self._getters, self._putters, self._joiners
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. The puts behind it may need less room."""
         self._serve()
         return Raised(Empty() if waiter.queue is self._getters else Full())
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._serve()
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``."""
         current().effects.changing()
         for item in grant.items if isinstance(grant, _Put) else ():
@@ -208,7 +208,7 @@ class DQueue(Primitive):
                 self._put_back(item)
         self._serve()
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``. Others can take the scope's unfinished items."""
         if self._holdings is not None:
             for hold, _ in self._holdings.end(scope):

@@ -55,20 +55,20 @@ class DRateLimiter(Primitive):
         """Return who waits."""
         return inspect(self)
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> bool:
+    def _timed_out(self, waiter: Waiter) -> bool:
         """See ``Primitive``."""
         self._serve()
         return False
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._serve()
 
-    def rings(self, alarm: Alarm) -> None:
+    def _rings(self, alarm: Alarm) -> None:
         """See ``Primitive``."""
         self._serve()
 

@@ -232,31 +232,31 @@ class DSemaphore(Primitive):
 
     # The interface of ``Primitive``.
 
-    def held(self) -> tuple[int, Iterable[Held]]:
+    def _held(self) -> tuple[int, Iterable[Held]]:
         """See ``Primitive``. The depth is how many permits one call took."""
         return self._holdings.held()
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return (self._queue,)
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """See ``Primitive``. The calls behind it may want fewer permits."""
         self._serve()
         return False
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._serve()
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """See ``Primitive``. The permits are free again, whoever has released permits in the meantime."""
         current().effects.changing()
         may_make = self._bound is None and not self._holders_only
         permits, made = self._holdings.undo(grant)
         self._add(permits if may_make else permits - made)
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``. The scope's permits are free again."""
         self._add(sum(left for _, left in self._holdings.end(scope)))
 

@@ -741,7 +741,7 @@ class _Presence(DEvent):
         if scope is not None and scope not in self.members.values():
             current().effects.holds_no_more(scope, self)
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """See ``Primitive``. Removes the members of the scope."""
         self.members = {member: each for member, each in self.members.items() if each != scope}
         self.changed()

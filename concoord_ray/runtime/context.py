@@ -162,31 +162,31 @@ class Primitive:
     def __deepcopy__(self, _: object) -> NoReturn:
         raise TypeError(_no_copy(self))
 
-    def held(self) -> tuple[int, Iterable[Held]]:
+    def _held(self) -> tuple[int, Iterable[Held]]:
         """Return how many grants are held, and all of them, the oldest first."""
         return 0, ()
 
-    def queues(self) -> Iterable[Waiters]:
+    def _wait_queues(self) -> Iterable[Waiters]:
         """Return the queues of waiting calls."""
         return ()
 
-    def timed_out(self, waiter: Waiter) -> Any:
+    def _timed_out(self, waiter: Waiter) -> Any:
         """Handle the timeout of a waiter that has left the queue. Returns its call's result, or PARKED to wait on."""
         return False
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its call was cancelled or its session ended."""
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 
-    def losing(self, scope: Scope) -> None:
+    def _losing(self, scope: Scope) -> None:
         """Wake calls that wait for this scope to lose what it holds. The scope's own calls are still parked."""
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         """Release what the scope held. It has ended, and none of its calls waits."""
 
-    def rings(self, alarm: Alarm) -> None:
+    def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
 
 
@@ -246,7 +246,7 @@ class Waiters(Protocol):
 
 
 class Alarm:
-    """A point in ensemble time at which ``primitive.rings`` is called, whether or not a call waits.
+    """A point in ensemble time at which ``primitive._rings`` is called, whether or not a call waits.
 
     Set ``deadline_ns`` to None to turn it off.
     """
@@ -286,7 +286,7 @@ class Effects(Protocol):
         """Return a fencing token above every earlier one of the whole ensemble."""
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
-        """Have ``primitive.rings`` called after so many seconds of ensemble time."""
+        """Have ``primitive._rings`` called after so many seconds of ensemble time."""
 
     def parked(self, waiter: Waiter) -> None:
         """Record that the current call waits from now on."""
@@ -298,10 +298,10 @@ class Effects(Protocol):
         """Answer the call of a waiter that was taken out of its queue."""
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
-        """Record a grant: ``primitive.give_back(grant)`` undoes it if the call is cancelled in time."""
+        """Record a grant: ``primitive._give_back(grant)`` undoes it if the call is cancelled in time."""
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
-        """Record that the scope holds something, for ``primitive.release_scope`` when it ends."""
+        """Record that the scope holds something, for ``primitive._release_scope`` when it ends."""
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Record that the scope holds nothing of the primitive any more."""

@@ -86,17 +86,17 @@ class GuardQueue(Primitive):
         self._queues[condition] = queue
         return parked
 
-    def queues(self) -> Iterable[WaitQueue]:
+    def _wait_queues(self) -> Iterable[WaitQueue]:
         """See ``Primitive``."""
         return self._queues.values()
 
-    def gone(self, waiter: Waiter) -> None:
+    def _gone(self, waiter: Waiter) -> None:
         """See ``Primitive``."""
         self._forget_if_empty(waiter.note.condition)
 
     def regroup(self, sees_arguments: Callable[[Call], bool]) -> None:
         """Sort the waiting calls by their conditions again, after the guards have changed."""
-        waiters = sorted((each for queue in self.queues() for each in queue), key=lambda each: each.note.arrival)
+        waiters = sorted((each for queue in self._wait_queues() for each in queue), key=lambda each: each.note.arrival)
         self._queues = {}
         for waiter in waiters:
             condition = self.condition(waiter.note.call, sees_arguments=sees_arguments(waiter.note.call))

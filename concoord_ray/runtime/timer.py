@@ -37,7 +37,7 @@ class Timer(Primitive):
         current().effects.changing()
         self._alarm.deadline_ns = None
 
-    def rings(self, alarm: Alarm) -> None:
+    def _rings(self, alarm: Alarm) -> None:
         """See ``Primitive``."""
         effects = current().effects
         if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):

@@ -394,7 +394,7 @@ class Writer:
 
 
 def _contents(members: Mapping[int, Record], ties: Sequence[Any]) -> tuple[Any, ...]:
-    guards = {object_id: record.guards for object_id, record in members.items() if record.guards.queues()}
+    guards = {object_id: record.guards for object_id, record in members.items() if record.guards._wait_queues()}
     return {object_id: record.instance for object_id, record in members.items()}, guards, list(ties)
 
 

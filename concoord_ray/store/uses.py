@@ -39,12 +39,12 @@ def uses(
     for primitive in _in_use(sessions):
         by_object.setdefault(primitive.object_id, []).append(primitive)
     waits = {
-        object_id: sum(len(queue) for primitive in primitives for queue in primitive.queues())
+        object_id: sum(len(queue) for primitive in primitives for queue in primitive._wait_queues())
         for object_id, primitives in by_object.items()
     }
     # Leave out unused objects. A call that waits for several locks, or its condition's lock, is in other primitives'
     # queues.
-    busy = [each for each, count in waits.items() if count or any(primitive.held()[0] for primitive in by_object[each])]
+    busy = [each for each, count in waits.items() if count or any(one._held()[0] for one in by_object[each])]
     room = MOST_ROWS
     first = []
     for object_id in heapq.nlargest(min(limit, MOST_ROWS), busy, key=waits.__getitem__):
@@ -85,13 +85,13 @@ def _use_of(
     holders: list[Held] = []
     waiters: list[Waiter] = []
     for primitive in primitives:
-        count, held = primitive.held()
+        count, held = primitive._held()
         if only is not None:
             held = [each for each in held if each.owner.session == only]
             count = len(held)
         n_holders += count
         holders += islice(held, limit)
-        for queue in primitive.queues():
+        for queue in primitive._wait_queues():
             waiting = queue if only is None else [waiter for waiter in queue if waiter.session == only]
             n_waiting += len(waiting)
             waiters += islice(waiting, limit)

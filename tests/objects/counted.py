@@ -28,16 +28,16 @@ class CountedSemaphore(DSemaphore):
         self._expected += n
         super().release(n=n)
 
-    def give_back(self, grant: Any) -> None:
+    def _give_back(self, grant: Any) -> None:
         self._expected += self._granted.pop(grant.number)
-        super().give_back(grant)
+        super()._give_back(grant)
 
-    def release_scope(self, scope: Scope) -> None:
+    def _release_scope(self, scope: Scope) -> None:
         for hold in self._holdings:
             if hold.owner.scope == scope:
                 self._expected += hold.left
                 self._granted[hold.number] -= hold.left
-        super().release_scope(scope)
+        super()._release_scope(scope)
 
     def _grant(self, call: Any, n: int) -> None:
         super()._grant(call, n)

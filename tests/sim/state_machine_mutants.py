@@ -51,7 +51,7 @@ def _runs_again(original: Any) -> Any:
 def _leaves_timed_out_in_queue(self: Any) -> bool:
     while (waiter := self._timers.pop_due(self.time_ns)) is not None:
         with entered(self._own_context()):
-            result = waiter.primitive.timed_out(waiter)
+            result = waiter.primitive._timed_out(waiter)
             if result is not PARKED:
                 self.answer(waiter, result)
     return True
@@ -120,14 +120,14 @@ STATE_MACHINE = (
     Mutant(
         "a cancelled acquire keeps its permit",
         Kind.FULL,
-        lambda: patch.multiple(DSemaphore, give_back=lambda self, grant: None),
+        lambda: patch.multiple(DSemaphore, _give_back=lambda self, grant: None),
         frozenset({"NothingIsLeftHeld", "Linearizable", "Liveness"}),
         100,
     ),
     Mutant(
         "a cancelled acquire keeps its lock",
         Kind.FULL,
-        lambda: patch.multiple(DLock, give_back=lambda self, grant: None),
+        lambda: patch.multiple(DLock, _give_back=lambda self, grant: None),
         frozenset({"NothingIsLeftHeld", "Linearizable", "Liveness"}),
         100,
     ),
@@ -141,7 +141,7 @@ STATE_MACHINE = (
     Mutant(
         "the locks of an ended session stay held",
         Kind.FULL,
-        lambda: patch.multiple(DLock, release_scope=lambda self, scope: None),
+        lambda: patch.multiple(DLock, _release_scope=lambda self, scope: None),
         frozenset({"NothingIsLeftHeld", "Liveness"}),
         100,
     ),
@@ -276,7 +276,7 @@ THREADING = (
     Mutant(
         "GuardInputs.wait returns without the lock when it times out",
         Kind.THREADING,
-        replacing(DCondition, "timed_out", _returns_without_the_lock),
+        replacing(DCondition, "_timed_out", _returns_without_the_lock),
         frozenset({"BehavesLikeThreading"}),
         20,
     ),
@@ -401,7 +401,7 @@ LOCKS = (
     Mutant(
         "the linger time of a lock never ends",
         Kind.LOCKS,
-        replacing(DLock, "rings", _forgets),
+        replacing(DLock, "_rings", _forgets),
         frozenset({"NothingIsLeftHeld", "Liveness"}),
         20,
     ),
@@ -453,21 +453,21 @@ GRANTS = (
     Mutant(
         "a cancelled acquire of several permits keeps them",
         Kind.GRANTS,
-        lambda: patch.multiple(DSemaphore, give_back=lambda self, grant: None),
+        lambda: patch.multiple(DSemaphore, _give_back=lambda self, grant: None),
         frozenset({"NoLostWakeups", "NothingIsLeftHeld"}),
         50,
     ),
     Mutant(
         "a dead worker's job is not redelivered",
         Kind.GRANTS,
-        lambda: patch.multiple(DQueue, release_scope=lambda self, scope: None),
+        lambda: patch.multiple(DQueue, _release_scope=lambda self, scope: None),
         frozenset({"NothingIsLeftHeld", "EveryJobIsDoneOnce"}),
         50,
     ),
     Mutant(
         "the job of a cancelled get is not redelivered",
         Kind.GRANTS,
-        lambda: patch.multiple(DQueue, give_back=lambda self, grant: None),
+        lambda: patch.multiple(DQueue, _give_back=lambda self, grant: None),
         frozenset({"NothingIsLeftHeld", "EveryJobIsDoneOnce"}),
         100,
     ),
