@@ -43,7 +43,8 @@ from concoord_ray.errors import (
     ProtocolViolation,
     Unauthorized,
 )
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, FrameParser, frame
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection
+from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
 from concoord_ray.net.links import Listener
 from concoord_ray.net.sockets import new_event_loop

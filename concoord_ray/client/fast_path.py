@@ -24,7 +24,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConcoordError,
 )
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, FrameParser, frame, pack_length
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
+from concoord_ray.net.frames import FrameParser, frame, pack_length
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.net.sockets import PEER_TIMEOUT_S, notice_death
 from concoord_ray.paxos.messages import Member

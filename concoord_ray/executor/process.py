@@ -24,9 +24,9 @@ from typing import Any
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.net.frames import FrameParser, frames
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.jobs import (
-    LENGTH,
     READ_BYTES,
     ExecutorRequest,
     ExecutorResponse,
@@ -53,7 +53,9 @@ class _ReplicaLink:
         self._socket.setblocking(True)
         self._socket.set_inheritable(False)  # Else a program that user code starts would hide this process's death.
         self._file = marker_descriptor
-        self._buffer = bytearray()
+        self._parser = FrameParser()
+        #: Requests that have arrived and were not handled yet, still encoded.
+        self._received: list[bytes] = []
         #: The descriptors that came with the last ``Fork``.
         self._descriptors: tuple[int, ...] = ()
         self._children: list[int] = []
@@ -62,22 +64,19 @@ class _ReplicaLink:
 
     def receive(self) -> ExecutorRequest:
         """Wait for the next request. Raises EOFError if the replica has closed the connection."""
-        buffer = self._buffer
-        while len(buffer) < LENGTH.size or len(buffer) < (end := LENGTH.size + LENGTH.unpack_from(buffer)[0]):
+        while not self._received:
             data, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, 64)
             if not data:
                 raise EOFError
             if ancillary:
                 self._descriptors = struct.unpack("2i", ancillary[0][2])
-            buffer += data
-        request: ExecutorRequest = _decode(memoryview(buffer)[LENGTH.size : end])
-        del buffer[:end]
+            self._received = self._parser.feed(data)
+        request: ExecutorRequest = _decode(self._received.pop(0))
         return request
 
     def respond(self, response: ExecutorResponse) -> None:
         """Send a response."""
-        payload = encode_message(response)
-        self._socket.sendall(LENGTH.pack(len(payload)) + payload)
+        self._socket.sendall(frames(encode_message(response)))
 
     def leave(self) -> None:
         """Let go of the socket and the marker, in a child process: they are its parent's."""

@@ -2,8 +2,9 @@
 
 - ``sockets``: listening sockets and TCP options.
 - ``handshake``: both sides prove that they know the ensemble's secret; TLS where Ray's ``RAY_USE_TLS`` asks for it.
-- ``connection``: frames, and one connection that carries them. Its ``Handler`` gets ``opened``, any number of
-  ``received`` and one ``closed``.
+- ``frames``: how payloads are delimited in a stream of bytes.
+- ``connection``: one connection that carries frames. Its ``Handler`` gets ``opened``, any number of ``received`` and
+  one ``closed``.
 - ``links``: a ``Listener`` accepts connections, a ``Dialer`` keeps one to one target open, and ``Links`` holds all
   connections of a process.
 

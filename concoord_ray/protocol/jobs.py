@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from typing import Union
 
 import msgspec
@@ -11,8 +10,6 @@ from concoord_ray.protocol.commands import Reading, Verdict
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
 
-#: The length of a message, which precedes it.
-LENGTH = struct.Struct("=Q")
 #: Size of one read from the socket; larger ones make malloc map memory each time.
 READ_BYTES = 64 << 10
 #: Size of the part of a snapshot in one message.

@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from concoord_ray.net.frames import FrameParser, frames
 from concoord_ray.protocol.commands import encode_message
-from concoord_ray.protocol.jobs import LENGTH, READ_BYTES, ExecutorRequest, ExecutorResponse, Fork
+from concoord_ray.protocol.jobs import READ_BYTES, ExecutorRequest, ExecutorResponse, Fork
 from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
 from concoord_ray.roles.directory import Boot
 
@@ -48,7 +49,7 @@ class ExecutorLink:
         self._socket.setblocking(False)
         self._file = _marker_file()
         self._spawned: subprocess.Popen[bytes] | None = None
-        self._received = bytearray()
+        self._parser = FrameParser()
         self._unsent = memoryview(b"")
         self._stream: Iterator[ExecutorRequest] = iter(())
         self.is_open = True
@@ -73,12 +74,12 @@ class ExecutorLink:
         """Ask this process, which must be idle, for a copy of itself. It responds with ``Forked``."""
         copy = ExecutorLink(self._receiver)
         with copy._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
-            socket.send_fds(self._socket, [_frame(Fork())], [copy._other_end.fileno(), copy._file])
+            socket.send_fds(self._socket, [frames(encode_message(Fork()))], [copy._other_end.fileno(), copy._file])
         return copy
 
     def send(self, request: ExecutorRequest) -> None:
         """Send a request to this process, which must be idle."""
-        frame = _frame(request)
+        frame = frames(encode_message(request))
         try:
             sent = self._socket.send(frame)
         except ConnectionError:  # ``_read`` reports the death.
@@ -129,7 +130,7 @@ class ExecutorLink:
             if request is None:
                 self._loop.remove_writer(self._socket.fileno())
                 return
-            self._unsent = memoryview(_frame(request))
+            self._unsent = memoryview(frames(encode_message(request)))
         with contextlib.suppress(BlockingIOError, ConnectionError):  # ``_read`` reports a death.
             self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
 
@@ -144,20 +145,9 @@ class ExecutorLink:
             self._receiver(self, None)
             self.kill()
             return
-        buffer = self._received
-        buffer += data
-        while self.is_open and len(buffer) >= LENGTH.size:
-            end = LENGTH.size + LENGTH.unpack_from(buffer)[0]
-            if len(buffer) < end:
-                return
-            response = _decode(memoryview(buffer)[LENGTH.size : end])
-            del buffer[:end]
-            self._receiver(self, response)
-
-
-def _frame(request: ExecutorRequest) -> bytes:
-    payload = encode_message(request)
-    return LENGTH.pack(len(payload)) + payload
+        for payload in self._parser.feed(data):
+            if self.is_open:
+                self._receiver(self, _decode(payload))
 
 
 def _marker_file() -> int:

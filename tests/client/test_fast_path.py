@@ -20,7 +20,7 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.fast_path import PATIENCE_S, FastConnection
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
-from concoord_ray.net.connection import FrameParser, frame
+from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import ConnectorHandshake
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Role

@@ -6,7 +6,8 @@ import pytest
 
 from concoord_ray.errors import FrameTooLarge, ProtocolViolation
 from concoord_ray.net import connection
-from concoord_ray.net.connection import Connection, SlowPeer, frame
+from concoord_ray.net.connection import Connection, SlowPeer
+from concoord_ray.net.frames import frame
 from tests.net.ends import Bench, Loop, Recorder, run, turn, until
 
 

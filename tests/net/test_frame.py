@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from concoord_ray.errors import ProtocolViolation
-from concoord_ray.net.connection import FrameParser, cut, frame, pack_length
+from concoord_ray.net.frames import FrameParser, cut, frame, frames, pack_length
 
 LIMIT = 1000
 
@@ -143,3 +143,10 @@ def test_a_large_frame_keeps_its_chunks_apart_until_it_is_whole() -> None:
     assert len(parser._chunks) == 99
     assert parser.feed(chunk) == [chunk * 100]
     assert parser._chunks == []
+
+
+@pytest.mark.parametrize("size", [1, 10, 11, 35])
+def test_a_payload_that_is_too_large_for_a_frame_goes_in_pieces(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.net.frames.LARGEST_FRAME_BYTES", 10)
+    payload = bytes(range(size))
+    assert FrameParser().feed(frames(payload) + frames(b"next")) == [payload, b"next"]

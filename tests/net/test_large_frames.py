@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.net.connection import Connection, FrameParser, frame
+from concoord_ray.net.connection import Connection
+from concoord_ray.net.frames import FrameParser, frame
 from tests.net.ends import Bench, FakeTransport, Loop, Pair, Recorder, run, turn, until
 
 LARGE = bytes(range(256)) * 4096

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, links
-from concoord_ray.net.connection import frame
+from concoord_ray.net.frames import frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
 from concoord_ray.net.links import Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, Stranger, run, until

@@ -1,0 +1,183 @@
+"""Frames: how payloads are delimited in a stream of bytes.
+
+Connections between participants use them, and so does the socket between a replica and its executor. This module does
+no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from collections.abc import Iterator
+
+from concoord_ray.config import LARGEST_FRAME_BYTES
+from concoord_ray.errors import FrameTooLarge, ProtocolViolation
+
+#: Size of the length in front of every payload or piece.
+HEADER_BYTES = 4
+_PIECE = 1 << 31
+_LAST = 1 << 30
+#: Parts of a payload below this size, or below a quarter of their read, are copied: a view keeps the whole read alive.
+_KEPT_BYTES = 16 << 10
+pack_length = struct.Struct(">I").pack
+_length_at = struct.Struct(">I").unpack_from
+
+
+def frame(payload: bytes) -> bytes:
+    """Return ``payload`` as one frame. The connection checks its own, lower, limit."""
+    if len(payload) > LARGEST_FRAME_BYTES:
+        raise FrameTooLarge(f"{len(payload)} bytes do not fit into one frame (at most {LARGEST_FRAME_BYTES}).")
+    if not payload:
+        raise ValueError("an empty payload is not a frame: send at least one byte.")
+    return pack_length(len(payload)) + payload
+
+
+def frames(payload: bytes) -> bytes:
+    """Return a payload of any size as bytes to send: one frame, or pieces if it is too large for one."""
+    if len(payload) <= LARGEST_FRAME_BYTES:
+        return pack_length(len(payload)) + payload
+    return b"".join(cut(payload, LARGEST_FRAME_BYTES))
+
+
+def cut(payload: bytes, piece_bytes: int) -> Iterator[bytes | memoryview]:
+    """Yield ``payload`` in pieces of at most ``piece_bytes``: the length of each, then the piece itself."""
+    view = memoryview(payload)
+    for start in range(0, len(payload), piece_bytes):
+        piece = view[start : start + piece_bytes]
+        is_last = start + piece_bytes >= len(payload)
+        yield pack_length(_PIECE | (_LAST if is_last else 0) | len(piece))
+        yield piece
+
+
+def bad_length(header: int, max_frame_bytes: int, before: int = 0) -> ProtocolViolation:
+    """Return the error for a length that no correct peer sends, with a guess at the protocol that the peer speaks.
+
+    ``before`` is the number of bytes already received of the same payload, if it comes in pieces.
+    """
+    length = before + (header & (_LAST - 1)) if header & _PIECE else header
+    start = pack_length(header)
+    if start.startswith(b"\x16\x03"):
+        hint = " It looks like TLS: set Ray's RAY_USE_TLS alike in every process of the ensemble."
+    elif start in (b"GET ", b"POST", b"HEAD", b"PUT ", b"PRI ", b"HTTP", b"SSH-"):
+        hint = f" It looks like {start.decode().strip(' -')}: this port speaks only the protocol of concoord_ray."
+    else:
+        hint = " If the peer is one of ours, give every process the same max_frame_bytes."
+    return ProtocolViolation(
+        f"frame of {length} bytes announced (first bytes {start.hex()}), allowed are 1 to {max_frame_bytes}.{hint}"
+    )
+
+
+class FrameParser:
+    """Cuts a stream of bytes into payloads. No I/O.
+
+    A frame is a 4-byte big-endian length, then that many bytes of payload. A large payload may be sent in pieces, each
+    with its own length, whose highest bit says that it is a piece, and the next bit whether it is the last. Whole
+    frames may stand between the pieces of a payload, pieces of another payload may not.
+
+    - A payload has between one byte and the limit. Any other length is rejected as soon as its four bytes are there,
+      before anything is buffered for it. After a violation neither parser nor connection is used again.
+    - Every byte is copied at most twice, so a large frame costs time linear in its size, however many reads it took.
+    - An unfinished payload takes no more than a few times its size of memory, however small its pieces are.
+    """
+
+    __slots__ = (
+        "_chunks",
+        "_head",
+        "_is_last",
+        "_is_piece",
+        "_max_frame_bytes",
+        "_max_payload_bytes",
+        "_missing_bytes",
+        "_pieces",
+        "_size",
+    )
+
+    def __init__(self, max_payload_bytes: int = sys.maxsize) -> None:
+        self._max_payload_bytes = max_payload_bytes
+        self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)
+        #: At most one of the next two is non-empty: an incomplete length, or the parts of an incomplete frame or piece.
+        self._head = b""
+        self._chunks: list[bytes | memoryview] = []
+        self._missing_bytes = 0
+        #: Whether the incomplete part is a piece, and the last one.
+        self._is_piece = self._is_last = False
+        #: The pieces received of an unfinished payload, and their size including the incomplete one.
+        self._pieces: list[bytes | bytearray | memoryview] = []
+        self._size = 0
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """Take ``data`` and return every payload that it completes.
+
+        Raises ProtocolViolation on a length that is zero or above the limit. Payloads completed earlier in the same
+        ``data`` are then dropped, as is the connection.
+        """
+        length = len(data) - HEADER_BYTES
+        if self._missing_bytes == 0 and not self._head and 0 < length <= self._max_frame_bytes:
+            payload = data.removeprefix(pack_length(length))
+            if len(payload) == length:  # The most common read is one whole frame.
+                return [payload]
+        payloads: list[bytes] = []
+        position = self._missing_bytes
+        if position:
+            if len(data) < position:
+                self._chunks.append(data)
+                self._missing_bytes -= len(data)
+                return payloads
+            self._chunks.append(memoryview(data)[:position])
+            self._missing_bytes = 0
+            self._complete(payloads)
+        elif self._head:
+            data = self._head + data
+            self._head = b""
+        end = len(data)
+        while (start := position + 4) <= end:
+            (length,) = _length_at(data, position)
+            if 0 < length <= self._max_frame_bytes:
+                self._is_piece = False
+                position = start + length
+                if position <= end:
+                    payloads.append(data[start:position])
+                    continue
+            else:
+                position = start + self._begin_piece(length)
+            if position > end:
+                self._chunks.append(memoryview(data)[start:])
+                self._missing_bytes = position - end
+                return payloads
+            self._chunks.append(memoryview(data)[start:position])
+            self._complete(payloads)
+        if position < end:
+            self._head = data[position:]
+        return payloads
+
+    def _begin_piece(self, header: int) -> int:
+        """Check the header of a piece and return the piece's length."""
+        length = header & (_LAST - 1)
+        if not header & _PIECE or not length or self._size + length > self._max_payload_bytes:
+            raise bad_length(header, self._max_payload_bytes, self._size)
+        self._size += length
+        self._is_piece, self._is_last = True, bool(header & _LAST)
+        return length
+
+    def _complete(self, payloads: list[bytes]) -> None:
+        """Finish a frame or a piece, of which all chunks are there."""
+        if not self._is_piece:
+            payloads.append(b"".join(self._chunks))
+        else:
+            for chunk in self._chunks:
+                self._keep(chunk)
+            if self._is_last:
+                payloads.append(b"".join(self._pieces))
+                self._pieces.clear()
+                self._size = 0
+        self._chunks.clear()
+
+    def _keep(self, chunk: bytes | memoryview) -> None:
+        """Keep part of an unfinished payload: a large part as it is, small ones copied into one buffer."""
+        pieces, size = self._pieces, len(chunk)
+        if size >= _KEPT_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
+            pieces.append(chunk)
+        elif pieces and isinstance(pieces[-1], bytearray):
+            pieces[-1] += chunk
+        else:
+            pieces.append(bytearray(chunk))
