@@ -207,7 +207,7 @@ class Quarantines:
         records = [record for each in members if (record := executor.objects.record(each))]
         if verdict.method == "__del__" or not members:
             _never_finalized.extend(record.instance for record in records)
-            _never_finalized.extend(tie for tie in executor.ties.all() if owner_of(tie) == object_id)
+            _never_finalized.extend(target for target in executor.inbound.all() if owner_of(target) == object_id)
         known = cases.get(members[0]) if members else None
         if not members or (known is not None and (self._records(known.incident) or not verdict.keeps_calls)):
             return

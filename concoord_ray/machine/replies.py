@@ -32,11 +32,11 @@ from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import CallbackFailed, Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import Deadlines
-from concoord_ray.store.groups import Frozen, Group, Ties, owner_of
+from concoord_ray.store.groups import Frozen, Group, InboundReferences, owner_of
 from concoord_ray.store.sessions import Answer, EndedSessions, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, value
 
@@ -146,9 +146,9 @@ class Calls:
         self._applied = Applied()
 
     @property
-    def ties(self) -> Ties:
+    def inbound(self) -> InboundReferences:
         """See ``groups.Host``."""
-        return Ties(self._sessions, self._timers, self._grants)
+        return InboundReferences(self._sessions, self._timers, self._grants)
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call."""
@@ -395,7 +395,7 @@ class Calls:
     # Frozen groups.
 
     def _detach(self, group: Group, answer: Answer) -> None:
-        """Answer the parked calls of a group, and set its other ties aside. Runs none of its code."""
+        """Answer the parked calls of a group, and set its other targets aside. Runs none of its code."""
         frozen = group.frozen = Frozen(answer.outcome, answer.payload)
         for session in self._sessions.values():
             for seq, waiter in [each for each in session.parked.items() if group.has(each[1])]:
@@ -403,7 +403,7 @@ class Calls:
                 frozen.void_grants += self._grants.pop((session.id, seq), ())
                 self._unpark(session, seq)
                 self._keep(session, seq, answer)
-        self.ties.set_aside(group.has, frozen)
+        self.inbound.set_aside(group.has, frozen)
         self._objects.stop_guards(group)
         self._note_holders([group])
 
@@ -421,7 +421,7 @@ class Calls:
         if frozen is None:
             return
         self._note_holders(())
-        ended = self.ties.put_back(frozen)
+        ended = self.inbound.put_back(frozen)
         self._may_have_timers = True
         for waiter in frozen.waiters:
             waiter.deadline_ns = None
@@ -576,7 +576,7 @@ class Calls:
         """See ``Effects``."""
         group = self._objects.group(object_id) or Group()
         kept = [each.instance for each in group.members.values()] + [each.instance() for each in group.deleted.values()]
-        return copy.deepcopy(value, {address(each): each for each in kept})
+        return copy.deepcopy(value, {identity(each): each for each in kept})
 
 
 def as_reply(entry: Entry, answer: Answer) -> Reply:

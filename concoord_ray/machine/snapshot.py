@@ -31,12 +31,12 @@ from concoord_ray.protocol.snapshots import (
     split_header,
 )
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.introspection import address, told
+from concoord_ray.runtime.introspection import identity, told
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.group_data import Reader, Writer
-from concoord_ray.store.groups import Deleted, Frozen, Group, Host, Record, Stub, Ties, owner_of
+from concoord_ray.store.groups import Deleted, Frozen, Group, Host, InboundReferences, Record, Stub, owner_of
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, Session
 from concoord_ray.store.table import ObjectTable
 
@@ -44,8 +44,8 @@ _CORE_LENGTH = struct.Struct(">Q")
 
 #: The attributes of an executor, by name.
 State = dict[str, Any]
-#: The id of an object, and the index of a tie in its group's data.
-_Tie = tuple[int, int]
+#: The id of an object, and the index of a target in its group's data.
+_TargetKey = tuple[int, int]
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -55,12 +55,12 @@ class _StoredSession(msgspec.Struct, array_like=True):
     description: str
     last_slot: int
     #: By seq, with their grants.
-    answers: dict[int, tuple[Outcome, bytes, list[_Tie]]]
+    answers: dict[int, tuple[Outcome, bytes, list[_TargetKey]]]
     acknowledged: Ranges
-    parked: dict[int, _Tie]
+    parked: dict[int, _TargetKey]
     ended_tasks: list[str]
     #: By task.
-    holdings: dict[str, list[_Tie]]
+    holdings: dict[str, list[_TargetKey]]
 
 
 class _StoredObject(msgspec.Struct, array_like=True):
@@ -103,9 +103,9 @@ class _Core(msgspec.Struct, kw_only=True):
     ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool]
     keepers: tuple[list[int], list[tuple[int, HandleRef, bool]]]
     #: With their deadlines, in the order in which they come due.
-    timers: list[tuple[int, _Tie]]
+    timers: list[tuple[int, _TargetKey]]
     #: Of parked calls, by session and seq.
-    grants: list[tuple[int, int, list[_Tie]]]
+    grants: list[tuple[int, int, list[_TargetKey]]]
     #: The running digests of replies, by their keys.
     replies: list[tuple[tuple[Any, ...], int]]
     next_object: int
@@ -141,12 +141,12 @@ def write(head: SnapshotHeader, state: State, host: Host, omit: Collection[int] 
         ended_sessions=state["_ended"].stored(),
         idle_sessions=list(state["_ended"].idle),
         keepers=state["_keepers"].stored(),
-        timers=[(each.deadline_ns, draft.tie(each)) for each in state["_timers"].live()],
-        grants=[(*call, draft.ties(grants)) for call, grants in state["_grants"].items()],
+        timers=[(each.deadline_ns, draft.target_key(each)) for each in state["_timers"].live()],
+        grants=[(*call, draft.target_keys(grants)) for call, grants in state["_grants"].items()],
         replies=list(state["_replies"]._running.items()),
         next_object=table.next_id,
         waiting=table.may_be_ready(None),
-        groups=[draft.group(each) for each in table.groups()],  # After all ties, and before interfaces and codes.
+        groups=[draft.group(each) for each in table.groups()],  # After all targets, and before interfaces and codes.
         interfaces=draft.interfaces,
         codes=draft.codes(table.library.codes.values()),
     )
@@ -168,8 +168,8 @@ class _Draft:
         self._table = table
         self._omit = frozenset(omit)
         self._writer = Writer(table.library, host)
-        #: The ties of each group with their indexes, by address.
-        self._ties: dict[Group | None, dict[int, tuple[int, Any]]] = {}
+        #: The targets of each group with their indexes, by identity.
+        self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
         self._interfaces: dict[tuple[str, int, int], int] = {}
         #: For each code, a group that needs it.
         self._users: dict[Code, Group] = {}
@@ -177,16 +177,16 @@ class _Draft:
         self.interfaces: list[_Interface] = []
         self.pieces: list[bytes] = []
 
-    def tie(self, tie: Any) -> _Tie:
-        object_id = owner_of(tie)
+    def target_key(self, target: Any) -> _TargetKey:
+        object_id = owner_of(target)
         group = self._table.group(object_id)
-        if type(tie) is Stub and group is not None:
-            return object_id, tie.index
-        ties = self._ties.setdefault(group, {})  # Those without a group are restored as stubs.
-        return object_id, ties.setdefault(address(tie), (len(ties), tie))[0]
+        if type(target) is Stub and group is not None:
+            return object_id, target.index
+        targets = self._targets.setdefault(group, {})  # Those without a group are restored as stubs.
+        return object_id, targets.setdefault(identity(target), (len(targets), target))[0]
 
-    def ties(self, ties: Iterable[Any]) -> list[_Tie]:
-        return list(map(self.tie, ties))
+    def target_keys(self, targets: Iterable[Any]) -> list[_TargetKey]:
+        return list(map(self.target_key, targets))
 
     def session(self, session: Session) -> _StoredSession:
         return _StoredSession(
@@ -195,31 +195,31 @@ class _Draft:
             session.ttl_ns,
             session.description,
             session.last_slot,
-            {seq: (each.outcome, each.payload, self.ties(each.grants)) for seq, each in session.answers.items()},
+            {seq: (each.outcome, each.payload, self.target_keys(each.grants)) for seq, each in session.answers.items()},
             session.acknowledged.ranges(),
-            {seq: self.tie(waiter) for seq, waiter in session.parked.items()},
+            {seq: self.target_key(waiter) for seq, waiter in session.parked.items()},
             list(session.ended_tasks),
-            {scope.task: self.ties(held) for scope, held in session.holdings.items()},
+            {scope.task: self.target_keys(held) for scope, held in session.holdings.items()},
         )
 
     def group(self, group: Group) -> _StoredGroup:
-        frozen = None if group.frozen is None else group.frozen.replaced(self.tie)
+        frozen = None if group.frozen is None else group.frozen.replaced(self.target_key)
         data, is_omitted = group.data, not self._omit.isdisjoint(group.members)
         if data is None:
-            ties = [tie for _, tie in self._ties.get(group, {}).values()]
-            data = ChunkedBytes() if is_omitted else self._writer.write(group, ties)
+            targets = [target for _, target in self._targets.get(group, {}).values()]
+            data = ChunkedBytes() if is_omitted else self._writer.write(group, targets)
         self.pieces += data.pieces
         for code in group.codes if data.pieces and not is_omitted else ():
             self._users.setdefault(code, group)
         objects = [self._object(each.info) for each in group.deleted.values()]
         for record in group.members.values():
             objects.append(self._object(record.info, record.code.id, record.history))
-            self._instances.add(address(record.instance))
+            self._instances.add(identity(record.instance))
         codes = [code.id for code in group.codes]
         return _StoredGroup(objects, codes, group.installed, len(data), frozen, group.until_search, group.unreached)
 
     def _object(self, info: ObjectInfo, *more: Any) -> _StoredObject:
-        key = info.class_name, address(info.methods), address(info.about)
+        key = info.class_name, identity(info.methods), identity(info.about)
         if key not in self._interfaces:
             self._interfaces[key] = len(self.interfaces)
             self.interfaces.append((info.class_name, info.methods, info.about))
@@ -227,7 +227,7 @@ class _Draft:
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
         def is_of_group(obj: Any) -> bool:
-            return address(obj) in self._instances or issubclass(type(obj), Primitive)
+            return identity(obj) in self._instances or issubclass(type(obj), Primitive)
 
         users, write = self._users, self._writer.write_code
         return [write(code, users[code], is_of_group) if code in users else code.stored for code in codes]
@@ -265,7 +265,7 @@ def read(data: bytes | ChunkedBytes, ensemble: str, host: Host) -> State:
 
 def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
     codes = tuple(library.codes[code_id] for code_id in stored.codes)
-    frozen = None if stored.frozen is None else stored.frozen.replaced(lambda tie: Stub(*tie))
+    frozen = None if stored.frozen is None else stored.frozen.replaced(lambda target: Stub(*target))
     group = Group({}, {}, codes, stored.installed, data, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
@@ -278,11 +278,11 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
 
 
 def _calls(core: _Core) -> State:
-    """Return all of the state but the objects, with stubs for ties."""
-    stubs: dict[_Tie, Any] = {}
+    """Return all of the state but the objects, with stubs for targets."""
+    stubs: dict[_TargetKey, Any] = {}
 
-    def stub(tie: _Tie) -> Any:
-        return stubs.get(tie) or stubs.setdefault(tie, Stub(*tie))
+    def stub(target: _TargetKey) -> Any:
+        return stubs.get(target) or stubs.setdefault(target, Stub(*target))
 
     sessions = {}
     for each in core.sessions:
@@ -290,13 +290,13 @@ def _calls(core: _Core) -> State:
         session.last_slot, session.acknowledged = each.last_slot, Intervals(each.acknowledged)
         for seq, (outcome, payload, grants) in each.answers.items():
             session.keep(seq, Answer(outcome, payload, tuple(map(stub, grants))))
-        session.parked = {seq: stub(tie) for seq, tie in each.parked.items()}
+        session.parked = {seq: stub(target) for seq, target in each.parked.items()}
         session.ended_tasks = dict.fromkeys(each.ended_tasks)
         for task, held in each.holdings.items():
             session.holdings[Scope(each.id, task)] = dict.fromkeys(map(stub, held))
     timers, ended, keepers, replies = Deadlines(), EndedSessions(), Keepers(), ReplyDigests()
-    for deadline_ns, tie in core.timers:
-        timer = stub(tie)
+    for deadline_ns, target in core.timers:
+        timer = stub(target)
         timer.deadline_ns = deadline_ns
         timers.set(timer)
     ended.restore(*core.ended_sessions)
@@ -325,7 +325,7 @@ def load(state: State, host: Host, skip: Collection[int]) -> dict[int, str]:
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
     crashed = "the last attempt to load it crashed or did not end"
     failures = {group: crashed for group in groups if not skipped.isdisjoint(group.members)}
-    ties: dict[Group | None, list[Any]] = {}
+    targets: dict[Group | None, list[Any]] = {}
 
     def attempt(group: Group, step: Callable[..., Any], *args: Any) -> Any:
         try:
@@ -342,11 +342,11 @@ def load(state: State, host: Host, skip: Collection[int]) -> dict[int, str]:
             attempt(users[code], reader.load_code, code)
     for group in groups:
         if loaded := attempt(group, table.load, reader):
-            ties[group] = loaded
+            targets[group] = loaded
 
-    def loaded_tie(tie: Any) -> Any:
-        group = table.group(owner_of(tie))
-        return ties[group][tie.index] if group in ties else tie
+    def loaded_target(target: Any) -> Any:
+        group = table.group(owner_of(target))
+        return targets[group][target.index] if group in targets else target
 
-    Ties(state["_sessions"], state["_timers"], state["_grants"]).replace(loaded_tie)
+    InboundReferences(state["_sessions"], state["_timers"], state["_grants"]).replace(loaded_target)
     return dict(sorted((member, reason) for group, reason in failures.items() for member in group.members))

@@ -29,7 +29,7 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.introspection import address, type_name
+from concoord_ray.runtime.introspection import identity, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
 
 #: Characters of a text that cost as much as one node.
@@ -43,9 +43,9 @@ SET_FACTOR = 16
 #: copies a page that the standby shares: a million entries would pause all calls for up to a second.
 REACH = 10_000
 
-PLAIN = frozenset(map(address, PLAIN_TYPES))
-_NUMBERS = frozenset(map(address, (int, float, bool, type(None))))
-_TEXTS = frozenset(map(address, (str, bytes)))
+PLAIN = frozenset(map(identity, PLAIN_TYPES))
+_NUMBERS = frozenset(map(identity, (int, float, bool, type(None))))
+_TEXTS = frozenset(map(identity, (str, bytes)))
 #: First byte of each token that is not MessagePack, which never uses it.
 _MARK = b"\xc1"
 
@@ -145,8 +145,8 @@ class _TypeInfo(NamedTuple):
 
 def _kind_of(cls: type, name: str) -> _TypeInfo:
     bases = [(type_name(base), vars(base)) for base in cls.__mro__]
-    reducers = {address(each): reducer for each, reducer in copyreg.dispatch_table.items()}
-    reduce = reducers.get(address(cls), lambda value: value.__reduce_ex__(4))
+    reducers = {identity(each): reducer for each, reducer in copyreg.dispatch_table.items()}
+    reduce = reducers.get(identity(cls), lambda value: value.__reduce_ex__(4))
     if hasattr(cls, "__next__") and cls.__module__ in _ITERATORS:
         name, reduce = "iterator", lambda _: ""  # A restored one may have another type.
     members = chain.from_iterable(own.items() for _, own in bases)
@@ -160,7 +160,7 @@ def _kind_of(cls: type, name: str) -> _TypeInfo:
     )
 
 
-_BUILTIN = {address(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple, dict, set, frozenset)}
+_BUILTIN = {identity(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple, dict, set, frozenset)}
 
 
 def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
@@ -186,7 +186,7 @@ def _plain(value: Any) -> bytes:
 
 
 def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
-    return types.issuperset(map(address, map(type, values)))
+    return types.issuperset(map(identity, map(type, values)))
 
 
 class _Walk:
@@ -202,17 +202,17 @@ class _Walk:
 
     def add(self, value: Any, room: int) -> int:
         """Add the tokens of a value. Returns the nodes that it took: at most ``room``, which is at least one."""
-        if address(type(value)) in PLAIN:
+        if identity(type(value)) in PLAIN:
             return self._add_plain(value, room)
-        at, depth = address(value), len(self._open)
+        at, depth = identity(value), len(self._open)
         if at in self._open:  # A cycle.
             self.tokens.append(_MARK + b"^" + encode_plain(depth - self._open[at]))
             return 1
         cls, left = type(value), room - 1
-        kind = self._kinds.get(address(cls))
+        kind = self._kinds.get(identity(cls))
         if kind is None:
             (name,) = self._instead(cls) or (type_name(cls),)
-            kind = self._kinds[address(cls)] = _kind_of(cls, name)
+            kind = self._kinds[identity(cls)] = _kind_of(cls, name)
         self.tokens.append(kind.token)
         if depth == MAX_DEPTH:
             return 1
@@ -220,7 +220,7 @@ class _Walk:
         instead = self._instead(value)
         if instead is not None:
             left -= self._add_entries("list", instead, left)
-        elif address(cls) in _BUILTIN:
+        elif identity(cls) in _BUILTIN:
             left -= self._add_entries(kind.base, value, left)
         else:
             is_container = kind.base in _CONTAINERS or kind.base in _SETS
@@ -266,7 +266,7 @@ class _Walk:
 
     def _add_plain(self, value: Any, room: int) -> int:
         cost = 1
-        if address(type(value)) in _TEXTS and len(value) > NODE_LENGTH:
+        if identity(type(value)) in _TEXTS and len(value) > NODE_LENGTH:
             cost = min(room, 1 + len(value) // NODE_LENGTH)
             if len(value) > cost * NODE_LENGTH:
                 self.tokens.append(encode_plain(len(value)))

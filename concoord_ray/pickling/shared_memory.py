@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator
 from types import CellType, MappingProxyType
 from typing import Any
 
-from concoord_ray.runtime.introspection import address, type_name
+from concoord_ray.runtime.introspection import identity, type_name
 
 Reducer = Callable[[Any], Any]
 
@@ -180,7 +180,7 @@ class Memories:
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
         #: An array that NumPy has unpickled may write to the bytes that it was unpickled from. These are copies of such
-        #: bytes, by their address; all arrays on the bytes move to the copy.
+        #: bytes, by their identity; all arrays on the bytes move to the copy.
         self._copies: dict[int, tuple[bytes, bytearray]] = {}
         #: (begin, end, owner) of all memory that was written, in order and without overlaps.
         self._written: list[tuple[int, int, int]] = []
@@ -212,7 +212,7 @@ class Memories:
         numpy = self._numpy
         plain, owner = numpy.ndarray.view(shown, numpy.ndarray), self._owner(shown)
         if type(owner) is bytes:
-            _, owner = self._copies.setdefault(address(owner), (owner, bytearray(owner)))
+            _, owner = self._copies.setdefault(identity(owner), (owner, bytearray(owner)))
         memory = None
         if isinstance(owner, numpy.ndarray):
             memory = _memory(owner)
@@ -266,12 +266,12 @@ class Memories:
         written = self._written
         after = bisect.bisect(written, (first, 0, 0))
         for begin, end, by in written[max(0, after - 1) : after + 1]:
-            if begin < first + size and first < end and by != address(owner):
+            if begin < first + size and first < end and by != identity(owner):
                 raise TypeError(
                     "it shares memory with another array or tensor in a way that no snapshot keeps. Let the object own "
                     "what it holds, by array.copy() or tensor.clone(); views of that are kept"
                 )
-        written.insert(after, (first, first + size, address(owner)))
+        written.insert(after, (first, first + size, identity(owner)))
 
 
 def _is_numpys(kind: type) -> bool:

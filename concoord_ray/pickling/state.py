@@ -27,7 +27,7 @@ from concoord_ray.pickling.versions import is_dispatcher, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.runtime.introspection import address, told, type_name
+from concoord_ray.runtime.introspection import identity, told, type_name
 
 _OURS = __name__.partition(".")[0] + "."
 #: Characters of a path that are shown at either end.
@@ -98,7 +98,7 @@ def named(info: ObjectInfo) -> str:
 def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> SnapshotFailed:
     """Return the error for a group that cannot be in a snapshot, which names the member at fault, or else the first."""
     where = raised_in(error)
-    others = by_address(instance for _, instance in objects)
+    others = by_identity(instance for _, instance in objects)
     for info, instance in objects:
         fault = fault_of(instance, others)
         if fault is not None:
@@ -124,7 +124,7 @@ class Fault(NamedTuple):
 
 def check(instance: Any, given: Iterable[Any]) -> None:
     """Raise TypeError if a new object could not be in a snapshot. ``given`` are the objects in its arguments."""
-    fault = fault_of(instance, by_address(given))
+    fault = fault_of(instance, by_identity(given))
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
@@ -133,9 +133,9 @@ def check(instance: Any, given: Iterable[Any]) -> None:
         raise TypeError(text)
 
 
-def by_address(instances: Iterable[Any]) -> dict[int, Any]:
-    """Return instances by address, as ``fault_of`` takes them."""
-    return {address(instance): instance for instance in instances}
+def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
+    """Return instances by identity, as ``fault_of`` takes them."""
+    return {identity(instance): instance for instance in instances}
 
 
 @without_collections()
@@ -216,7 +216,7 @@ class _Excerpt(StatePickler):
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
-        if address(obj) in self._others:
+        if identity(obj) in self._others:
             is_elsewhere = obj is not self._instance
         elif kind in self._ordinary:
             is_elsewhere = False
@@ -237,7 +237,7 @@ def _cut(place: int) -> Any:
 
 def _path(instance: Any, culprit: Any) -> str:
     """Return the shortest path from an object to something in it, as code; "self" if none is found."""
-    seen = {address(instance)}
+    seen = {identity(instance)}
     todo: deque[tuple[str, Any]] = deque([("self", instance), ("type(self)", type(instance))])
     while todo:
         path, holder = todo.popleft()
@@ -248,8 +248,8 @@ def _path(instance: Any, culprit: Any) -> str:
                 else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
             )
         for name, part in _parts(holder):
-            if address(part) not in seen:
-                seen.add(address(part))
+            if identity(part) not in seen:
+                seen.add(identity(part))
                 todo.append((path + name, part))
     return "self"
 

@@ -52,7 +52,7 @@ from concoord_ray.pickling.versions import (
 )
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.introspection import address, said
+from concoord_ray.runtime.introspection import identity, said
 from concoord_ray.runtime.methods import without_additions
 
 _PROTOCOL = 5
@@ -168,7 +168,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return tuple(version_of(obj))
 
 
-#: Replicated objects in a result, by address: (ensemble id, ``ObjectInfo``).
+#: Replicated objects in a result, by identity: (ensemble id, ``ObjectInfo``).
 Objects = Mapping[int, tuple[str, Any]]
 
 
@@ -178,14 +178,14 @@ class _ClassPickler(CodePickler):
     last: Any = None
     #: Collects the handles that were encoded.
     referred: list[Reference] | None = None
-    #: Returns, by address, what readers get instead of a replicated object: (ensemble id, its ``ObjectInfo``).
+    #: Returns, by identity, what readers get instead of a replicated object: (ensemble id, its ``ObjectInfo``).
     objects: Callable[[], Objects] = dict
 
     def reducer_override(self, obj: Any) -> Any:
         """See ``CodePickler``."""
         self.last = obj
-        if address(obj) in self._objects:
-            return _handle_of, self._objects[address(obj)]
+        if identity(obj) in self._objects:
+            return _handle_of, self._objects[identity(obj)]
         return super().reducer_override(obj)
 
     @cached_property

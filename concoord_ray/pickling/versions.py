@@ -45,7 +45,7 @@ from cloudpickle import cloudpickle as _internals
 
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import without_additions
 
 LruCache: type = type(functools.lru_cache(len))
@@ -282,8 +282,10 @@ def sent_version(code: Any) -> Version | None:
 
 
 def _methods(code: Any) -> tuple[int, ...]:
-    """Return a class's methods, by address: replacing one changes its version. Other attributes may be counters."""
-    return tuple(address(member) for member in getattr(code, "__dict__", {}).values() if address(type(member)) in _CODE)
+    """Return a class's methods, by identity: replacing one changes its version. Other attributes may be counters."""
+    return tuple(
+        identity(member) for member in getattr(code, "__dict__", {}).values() if identity(type(member)) in _CODE
+    )
 
 
 def _read(root: Any) -> None:
@@ -338,7 +340,7 @@ class _Graph:
         self.tokens: list[bytes] = []
         #: Nodes reachable from each, as the bits of an int.
         self.reach: list[int] = []
-        places = {address(root): 0}
+        places = {identity(root): 0}
         following: list[list[int]] = []
         for node in self.nodes:  # The loop appends to it.
             met: dict[int, Any] = {}
@@ -390,9 +392,9 @@ def _instead(met: dict[int, Any], value: Any) -> list[Any] | None:
     if kind is FunctionType or issubclass(kind, (type, TypeVar)):
         if not goes_by_value(value):
             return None
-        met[address(value)] = value
+        met[identity(value)] = value
         return [name_of(value)]
-    parts = _PARTS.get(address(kind))
+    parts = _PARTS.get(identity(kind))
     return None if parts is None else parts(value)
 
 
@@ -407,14 +409,14 @@ def _content_of(node: Any) -> list[Any]:
         members = {name: member for name, member in members.items() if name not in names and not _is_sunder(name)}
         members[""] = [(name, member._value_) for name, member in names.items()]
     for name in {name for member in members.values() for code in _codes_in(member) for name in changed_by(code)}:
-        if name in members and address(type(members[name])) not in _CODE:
+        if name in members and identity(type(members[name])) not in _CODE:
             members[name] = type(members[name])
     return [name_of(node), type(node), node.__bases__, sorted(members), *(members[name] for name in sorted(members))]
 
 
 def _counts(cls: type, name: str, member: Any) -> bool:
     """Return whether an attribute of a class is content, and not bookkeeping of Python or of a library."""
-    if name.startswith("__") and name.endswith("__") and address(type(member)) not in _CODE:
+    if name.startswith("__") and name.endswith("__") and identity(type(member)) not in _CODE:
         return name in _DATA and bool(member)  # Python makes empty annotations when they are read.
     if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
         return False
@@ -423,7 +425,7 @@ def _counts(cls: type, name: str, member: Any) -> bool:
 
 
 def _is_same_constant(one: Any, other: Any) -> bool:
-    return address(type(one)) in PLAIN and type(one) is type(other) and repr(one) == repr(other)
+    return identity(type(one)) in PLAIN and type(one) is type(other) and repr(one) == repr(other)
 
 
 def _is_sunder(name: str) -> bool:
@@ -447,7 +449,7 @@ def _of_function(function: FunctionType) -> list[Any]:
 
 
 def _codes_in(member: Any) -> Iterator[CodeType]:
-    parts = _PARTS.get(address(type(member)), lambda function: [function])(member)
+    parts = _PARTS.get(identity(type(member)), lambda function: [function])(member)
     return (part.__code__ for part in parts if type(part) is FunctionType)
 
 
@@ -462,11 +464,11 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
     """Return a global as it counts: of a module that is sent by value, only what the code uses."""
     if type(value) is not ModuleType or not goes_by_value(value):
         return value
-    if address(value) in inside:  # Modules may import one another.
+    if identity(value) in inside:  # Modules may import one another.
         return value.__name__
     there = [name for name in dict.fromkeys(names) if name in vars(value)]
     _used_names.setdefault(value, set()).update(there)
-    return [(name, _used(vars(value)[name], names, (*inside, address(value)))) for name in there]
+    return [(name, _used(vars(value)[name], names, (*inside, identity(value)))) for name in there]
 
 
 def used_part(module: ModuleType) -> dict[str, Any]:
@@ -511,8 +513,8 @@ _PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
     classmethod: lambda found: [found.__func__],
     staticmethod: lambda found: [found.__func__],
 }
-_PARTS = {address(kind): parts for kind, parts in _PARTS_OF.items()}
-_CODE = frozenset({address(FunctionType), address(property), address(classmethod), address(staticmethod)})
+_PARTS = {identity(kind): parts for kind, parts in _PARTS_OF.items()}
+_CODE = frozenset({identity(FunctionType), identity(property), identity(classmethod), identity(staticmethod)})
 
 
 # Names of classes.
@@ -541,22 +543,22 @@ def name_of(code: Any) -> str:
 
 def _name_copies(module: str) -> None:
     """Find the qualified names of a module's classes through the classes that have them as attributes."""
-    todo, seen = [object], {address(object)}
+    todo, seen = [object], {identity(object)}
     for base in todo:  # The loop appends to it.
-        new = [each for each in type.__subclasses__(base) if address(each) not in seen]
-        seen.update(map(address, new))
+        new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
+        seen.update(map(identity, new))
         todo.extend(new)
     classes = [each for each in todo if each.__module__ == module]
     outer: dict[int, type] = {}
     for each in classes:
         for name, inner in vars(each).items():
             if issubclass(type(inner), type) and name == inner.__name__ and inner is not each:
-                outer[address(inner)] = each
+                outer[identity(inner)] = each
     for each in classes:
-        names, at = [each.__qualname__], outer.get(address(each))
+        names, at = [each.__qualname__], outer.get(identity(each))
         while at is not None and at.__qualname__ not in names:
             names.append(at.__qualname__)
-            at = outer.get(address(at))
+            at = outer.get(identity(at))
         _copies[each] = ".".join(reversed(names))
 
 

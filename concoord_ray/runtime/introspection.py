@@ -6,7 +6,9 @@ import re
 
 from concoord_ray.runtime.limits import is_out_of_memory
 
-address = id  # Tells types and objects apart: comparing or hashing them may run code of users.
+#: ``id``, under a name that is not mistaken for the id of a replicated object. Users' objects and classes are told
+#: apart by identity, because comparing or hashing them may run their code.
+identity = id
 
 
 def type_name(kind: type) -> str:

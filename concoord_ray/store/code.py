@@ -35,7 +35,7 @@ from concoord_ray.pickling.versions import (
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import functions
 
 #: Begins the name of a class that was defined in a function.
@@ -274,7 +274,7 @@ class Parts:
             if issubclass(kind, (FunctionType, ModuleType)):
                 if goes_by_value(value):
                     yield name, value
-            elif address(kind) not in PLAIN and not issubclass(kind, (type, TypeVar, tuple, frozenset, enum.Enum)):
+            elif identity(kind) not in PLAIN and not issubclass(kind, (type, TypeVar, tuple, frozenset, enum.Enum)):
                 yield name, value
 
     def _is_new(self, key: Any) -> bool:
@@ -283,7 +283,7 @@ class Parts:
         return is_new
 
     def _add_variable(self, prefix: str, holder: Any, key: str, value: Any) -> None:
-        if self._is_new((address(holder), key)):
+        if self._is_new((identity(holder), key)):
             name = self._add(prefix + key, value)
             if not issubclass(type(value), _NO_VARIABLES):
                 self.variables[name] = holder, key
@@ -293,21 +293,21 @@ class Parts:
         self.values[name] = value
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
             found = (each for each in functions(value) if goes_by_value(each) and not is_dispatcher(each))
-            self._functions += ((name, each) for each in found if self._is_new(address(each)))
+            self._functions += ((name, each) for each in found if self._is_new(identity(each)))
         elif kind is ModuleType and goes_by_value(value):
             for key, each in sorted(vars(value).items()):
                 if not key.startswith("__"):
                     self._add_variable(f"{value.__name__}:", vars(value), key, each)
         elif levels and (kind is dict or kind is list or kind is tuple):
             for index, (key, item) in enumerate(value.items() if kind is dict else enumerate(value)):
-                if address(type(item)) not in PLAIN:
-                    self._add(f"{name}[{key if address(type(key)) in PLAIN else index!r}]", item, levels - 1)
+                if identity(type(item)) not in PLAIN:
+                    self._add(f"{name}[{key if identity(type(key)) in PLAIN else index!r}]", item, levels - 1)
         return name
 
     def _add_function(self, name: str, function: FunctionType) -> None:
         code, namespace = function.__code__, function.__globals__
         prefix = f"{namespace.get('__name__')}:"
-        if self._is_new(address(namespace)):
+        if self._is_new(identity(namespace)):
             self.namespaces[_unused(prefix, self.namespaces)] = namespace
         for key in sorted(_internals._extract_code_globals(code).keys() & namespace.keys()):
             self._add_variable(prefix, namespace, key, namespace[key])

@@ -1,6 +1,6 @@
 """The data of one group as bytes, without its code; and back.
 
-They are a series of pickles with one memo: (instances by id, guard queues by id, ties); then any number of
+They are a series of pickles with one memo: (instances by id, guard queues by id, targets); then any number of
 (object, attributes) if the graph had to be written out of order; and last a dict of the deleted members' instances.
 Code is referred to as (code id, reference), where a reference is one of:
 
@@ -31,14 +31,14 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, entered
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
 from concoord_ray.runtime.methods import static
 from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_code
 from concoord_ray.store.groups import Group, Record
 
 Reference = tuple[Any, ...]
-#: References to code, by address.
+#: References to code, by identity.
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 
@@ -50,7 +50,7 @@ class Loaded(NamedTuple):
     instances: dict[int, Any]
     #: By id, if calls wait in them.
     guards: dict[int, GuardQueue]
-    ties: list[Any]
+    targets: list[Any]
 
 
 class Reached(NamedTuple):
@@ -108,7 +108,7 @@ class _DataPickler(StatePickler):
         self._writer = writer
         self._runs_to_restore: dict[type, bool] = {}
         self._by_name: dict[int, tuple[Any, Any]] = {}
-        #: The members and the ids of deleted ones, by the address of their instances.
+        #: The members and the ids of deleted ones, by the identity of their instances.
         self._members: dict[int, Record] = {}
         self._deleted: dict[int, int] = {}
         self.exports: _Exports = {}
@@ -122,9 +122,9 @@ class _DataPickler(StatePickler):
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle a value of a group."""
         self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.members))
-        self._members = {address(record.instance): record for record in group.members.values()}
+        self._members = {identity(record.instance): record for record in group.members.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
-        self._deleted = {address(instance): object_id for object_id, instance in alive.items()}
+        self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
         self.restores_itself, self.reached, self.owners = False, {}, set()
         try:
             self.dump(value)
@@ -135,7 +135,7 @@ class _DataPickler(StatePickler):
         return self._output.data
 
     def reducer_override(self, obj: Any) -> Any:
-        kind, at = type(obj), address(obj)
+        kind, at = type(obj), identity(obj)
         if at in self._by_name:
             return self._by_name[at][1]
         if at in self.exports:
@@ -174,7 +174,7 @@ class _DataPickler(StatePickler):
         if type(obj) is not FunctionType:
             self.classes.append(obj)
         if reduced is NotImplemented or len(reduced) == 2:
-            self._by_name[address(obj)] = obj, reduced
+            self._by_name[identity(obj)] = obj, reduced
         else:
             self.restores_itself |= runs_to_restore(obj)
         return reduced
@@ -182,7 +182,7 @@ class _DataPickler(StatePickler):
     def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
         """See ``cloudpickle.Pickler``. A function that a method has created keeps sharing the method's globals."""
         code, namespace, *rest = super()._function_getnewargs(function)
-        exported = self.exports.get(address(function.__globals__))
+        exported = self.exports.get(identity(function.__globals__))
         return code, namespace if exported is None else _Globals(*exported), *rest
 
 
@@ -210,7 +210,7 @@ class _LinkingPickler(_DataPickler):
     """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. Three times as slow."""
 
     def persistent_id(self, obj: Any) -> Any:
-        return self._reference(address(obj)) if address(obj) in self.exports else None
+        return self._reference(identity(obj)) if identity(obj) in self.exports else None
 
 
 class _OutOfOrder(_LinkingPickler):
@@ -235,7 +235,7 @@ class _OutOfOrder(_LinkingPickler):
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
-        is_member = address(obj) in self._members
+        is_member = identity(obj) in self._members
         if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
             return reduced
         make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -296,26 +296,26 @@ class Writer:
         self.effects = effects
         #: The names of the parts that data refer to, by the id of their code.
         self.referred: dict[bytes, dict[str, None]] = {}
-        #: The names of bytecode, by address.
+        #: The names of bytecode, by identity.
         self.bytecode: dict[int, str] = {}
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
         self._with_collections: set[Code] = set()
         self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
 
-    def write(self, group: Group, ties: Sequence[Any]) -> ChunkedBytes:
+    def write(self, group: Group, targets: Sequence[Any]) -> ChunkedBytes:
         """Return a group's data. They are loaded once if that runs user code. Raises SnapshotFailed."""
         try:
-            return self._write(group, _contents(group.members, ties))
+            return self._write(group, _contents(group.members, targets))
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
             raise failure(error, _instances(group)) from error
 
-    def reached_from(self, group: Group, roots: Iterable[int], ties: Sequence[Any]) -> Reached:
-        """Return what a snapshot of these members and ties would hold. Raises whatever pickling raises."""
+    def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
+        """Return what a snapshot of these members and targets would hold. Raises whatever pickling raises."""
         pickler = _OutOfOrder(self)
-        self._pickle(pickler, group, _contents({each: group.members[each] for each in roots}, ties))
+        self._pickle(pickler, group, _contents({each: group.members[each] for each in roots}, targets))
         return Reached(set(pickler.reached), pickler.owners, pickler.classes)
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
@@ -349,17 +349,17 @@ class Writer:
                 self.referred.setdefault(code.id, {})
                 if any(type(each) in (list, dict, set, bytearray) for each in parts.values.values()):
                     self._with_collections.add(code)
-                self.bytecode.update((address(each), name) for name, each in parts.bytecode.items())
-                names = {address(each): name for name, each in code.all_names().items()}
+                self.bytecode.update((identity(each), name) for name, each in parts.bytecode.items())
+                names = {identity(each): name for name, each in code.all_names().items()}
                 references = [
                     *((each, ("globals", name)) for name, each in parts.namespaces.items()),
                     *((each, ("part", name)) for name, each in parts.shareable()),
                     *(
-                        (each, ("class", id_, names.get(address(each), ""), fields_of(each)))
+                        (each, ("class", id_, names.get(identity(each), ""), fields_of(each)))
                         for id_, each in code.classes.items()
                     ),
                 ]
-                exports.update((address(each), (code.id, reference)) for each, reference in references)
+                exports.update((identity(each), (code.id, reference)) for each, reference in references)
         return self._exports[codes]
 
     def with_copies(self, code: Code, user: Group) -> StoredCode:
@@ -393,9 +393,9 @@ class Writer:
             raise failure(error, _instances(user)) from error
 
 
-def _contents(members: Mapping[int, Record], ties: Sequence[Any]) -> tuple[Any, ...]:
+def _contents(members: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
     guards = {object_id: record.guards for object_id, record in members.items() if record.guards._wait_queues()}
-    return {object_id: record.instance for object_id, record in members.items()}, guards, list(ties)
+    return {object_id: record.instance for object_id, record in members.items()}, guards, list(targets)
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -453,8 +453,8 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
-            (instances, guards, ties), deleted = self._unpickle(data)
-        return Loaded({**instances, **deleted}, guards, ties)
+            (instances, guards, targets), deleted = self._unpickle(data)
+        return Loaded({**instances, **deleted}, guards, targets)
 
     def _prepare(self, group: Group) -> None:
         for code in group.codes:

@@ -1,8 +1,12 @@
 """Groups: objects that may share state, because one was passed to another. Each is stored, and fails, as a whole.
 
-A group's **ties** are the things in it that sessions and timers refer to: waiters, alarms, held primitives and grants.
-A **frozen** group has its ties set aside, so that nothing runs its code. While a group's data are not loaded, each of
-its ties is a ``Stub``.
+Sessions and deadlines live outside the groups, and refer to things inside them: a session to its waiters, to the
+primitives that it holds and to its grants; a deadline to its alarm or waiter. These are the **inbound references** of a
+group, and the things that they refer to are its **targets**. A snapshot stores an inbound reference as the index of its
+target in the group's data. While those data are not loaded, a ``Stub`` stands in for each target.
+
+A group is **frozen** when its code must not run, for example after a quarantine. Its inbound references are then set
+aside, so that no timeout and no end of a session can reach it.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from concoord_ray.protocol.commands import ObjectInfo, Outcome
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.runtime.context import Alarm, Effects, Primitive
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.store.code import Code
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session
@@ -29,7 +33,7 @@ FIRST_SEARCH = 32
 
 
 class Stub(Primitive):
-    """Stands for the tie at ``index`` in a group's data, or for a tie of a group that is gone. It does nothing."""
+    """Stands in for the target at ``index`` in a group's data, or in a group that is gone. It does nothing."""
 
     detail = None
 
@@ -44,14 +48,14 @@ class Stub(Primitive):
         return self
 
 
-def owner_of(tie: Any) -> int:
-    """Return the id of the object, perhaps a deleted one, that a tie belongs to."""
-    object_id: int = (tie.primitive if isinstance(tie, (Alarm, RevocableGrant)) else tie).object_id
+def owner_of(target: Any) -> int:
+    """Return the id of the object, perhaps a deleted one, that a target belongs to."""
+    object_id: int = (target.primitive if isinstance(target, (Alarm, RevocableGrant)) else target).object_id
     return object_id
 
 
 class Frozen(msgspec.Struct):
-    """The answer of a frozen group to every use, and its ties."""
+    """The answer of a frozen group to every use, and its targets."""
 
     outcome: Outcome
     payload: bytes
@@ -72,15 +76,15 @@ class Frozen(msgspec.Struct):
         return Answer(self.outcome, self.payload)
 
     def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
-        """Return a copy with each tie replaced."""
+        """Return a copy with each target replaced."""
         return Frozen(
             self.outcome,
             self.payload,
-            [replace(tie) for tie in self.waiters],
-            [(deadline_ns, replace(tie)) for deadline_ns, tie in self.alarms],
-            [(scope, replace(tie)) for scope, tie in self.holdings],
-            [(session, seq, replace(tie)) for session, seq, tie in self.grants],
-            [replace(tie) for tie in self.void_grants],
+            [replace(target) for target in self.waiters],
+            [(deadline_ns, replace(target)) for deadline_ns, target in self.alarms],
+            [(scope, replace(target)) for scope, target in self.holdings],
+            [(session, seq, replace(target)) for session, seq, target in self.grants],
+            [replace(target) for target in self.void_grants],
         )
 
 
@@ -115,16 +119,16 @@ class Group:
     #: The members that the last search has not found.
     unreached: tuple[int, ...] = ()
 
-    def has(self, tie: Any) -> bool:
-        """Return whether a tie is one of this group."""
-        object_id = owner_of(tie)
+    def has(self, target: Any) -> bool:
+        """Return whether a target is one of this group."""
+        object_id = owner_of(target)
         return object_id in self.members or object_id in self.deleted
 
     def add_installed(self, packages: Iterable[str]) -> None:
         """Record that the group uses classes of installed packages."""
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
-    def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], ties: list[Any]) -> None:
+    def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any]) -> None:
         """Take over loaded data."""
         for object_id, record in self.members.items():
             record.instance = instances[object_id]
@@ -133,7 +137,7 @@ class Group:
         for object_id, each in self.deleted.items():
             self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
         if self.frozen is not None and self.data is not None:
-            self.frozen = self.frozen.replaced(lambda stub: ties[stub.index])
+            self.frozen = self.frozen.replaced(lambda stub: targets[stub.index])
         self.data = None
 
 
@@ -153,8 +157,8 @@ class Record:
         self.guards.object_id = self.info.object_id
 
 
-class Ties(NamedTuple):
-    """The parts of an executor that refer to ties."""
+class InboundReferences(NamedTuple):
+    """The sessions, deadlines and grants of the state machine, which refer to targets inside groups."""
 
     sessions: dict[int, Session]
     timers: Deadlines
@@ -162,7 +166,7 @@ class Ties(NamedTuple):
     grants: dict[tuple[int, int], list[RevocableGrant]]
 
     def all(self) -> Iterator[Any]:
-        """Yield every tie, some more than once."""
+        """Yield every target, some more than once."""
         for session in self.sessions.values():
             yield from session.parked.values()
             for held in session.holdings.values():
@@ -174,16 +178,16 @@ class Ties(NamedTuple):
         yield from self.timers.live()
 
     def of(self, group: Group) -> list[Any]:
-        """Return the ties of a group, each once."""
+        """Return the targets of a group, each once."""
         found: list[Any] = []
         if group.frozen is None:
             found += filter(group.has, self.all())
         else:
             group.frozen.replaced(found.append)
-        return list({address(tie): tie for tie in found}.values())
+        return list({identity(target): target for target in found}.values())
 
     def replace(self, replace: Callable[[Any], Any]) -> None:
-        """Replace each tie, in its place."""
+        """Replace each target, in its place."""
         for session in self.sessions.values():
             session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
             session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
@@ -235,5 +239,5 @@ class Host(Effects, Protocol):
     """The executor, as its objects see it."""
 
     @property
-    def ties(self) -> Ties:
-        """The parts that refer to ties."""
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and deadlines into groups."""

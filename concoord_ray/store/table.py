@@ -27,7 +27,7 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.resolving import ClassTable
-from concoord_ray.pickling.state import by_address, check, size_of
+from concoord_ray.pickling.state import by_identity, check, size_of
 from concoord_ray.pickling.versions import version_of
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
@@ -48,7 +48,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered
-from concoord_ray.runtime.introspection import address, said
+from concoord_ray.runtime.introspection import identity, said
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.store.code import Code, Library, StoredCode
@@ -128,7 +128,7 @@ class ObjectTable:
         if not _is_running(record.group):
             return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
         mark(info.object_id, f"{info.class_name}.__repr__")
-        others = by_address(other.instance for other in record.group.members.values())
+        others = by_identity(other.instance for other in record.group.members.values())
         size_bytes, fault = None, ""
         try:
             size_bytes = size_of(record.instance, others, MOST_BYTES)
@@ -250,7 +250,7 @@ class ObjectTable:
     def upgrade(self, context: CallContext, record: Record, command: Upgrade) -> Answer | None:
         """Give an object another class. Returns the error if that has failed, and changed nothing."""
         host = self._effects
-        error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.ties))
+        error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.inbound))
         if error is None:
             record.guards.regroup(lambda call: _guard_of(record, call).sees_arguments)
         return error
@@ -278,8 +278,10 @@ class ObjectTable:
         def reachable() -> values.Objects:
             found: dict[int, tuple[str, Any]] = {}
             for group in (record.group, *(self._objects[each].group for each in given)):
-                found.update((address(each.instance()), (self._ensemble, each.info)) for each in group.deleted.values())
-                found.update((address(each.instance), (self._ensemble, each.info)) for each in group.members.values())
+                found.update(
+                    (identity(each.instance()), (self._ensemble, each.info)) for each in group.deleted.values()
+                )
+                found.update((identity(each.instance), (self._ensemble, each.info)) for each in group.members.values())
             return found
 
         return reachable
@@ -436,14 +438,14 @@ class ObjectTable:
             self._waiting.pop(object_id, None)
 
     def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
-        """Load a group's data, if they are not loaded, and return their ties. Raises whatever unpickling raises."""
+        """Load a group's data, if they are not loaded, and return their targets. Raises whatever unpickling raises."""
         if group.data is None:
             return []
         loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
         group.install(*loaded)
         if not all(code.is_runnable for code in group.codes):  # The data have not needed these.
             self._set_codes(group, [code for code in group.codes if code.is_runnable])
-        return loaded.ties
+        return loaded.targets
 
     def replace_group(self, new: Group) -> None:
         """Put a group in the place of those that its members are in. Members that do not exist here are deleted."""
@@ -492,12 +494,12 @@ class ObjectTable:
 
     def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
         """Forget deleted members of which nothing is left, and return the members that no kept one refers to."""
-        writer, ties = Writer(self.library, self._effects), self._effects.ties.of(group)
+        writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
         if group.deleted:
-            left = writer.reached_from(group, group.members, ties)
+            left = writer.reached_from(group, group.members, targets)
             for object_id in group.deleted.keys() - left.objects - left.owners:
                 del group.deleted[object_id], self._deleted[object_id]
-        reached = writer.reached_from(group, filter(is_kept, group.members), ties).objects
+        reached = writer.reached_from(group, filter(is_kept, group.members), targets).objects
         return [object_id for object_id in group.members if object_id not in reached]
 
     def _link(self, record: Record, given: list[int]) -> bool:
@@ -508,7 +510,7 @@ class ObjectTable:
             for group, winner in ((other, record.group), (record.group, other)):
                 names = {place: cls for code in reversed(winner.codes) for place, cls in code.names.items()}
                 with MARKER.blaming(MARKER.position().object_id):
-                    align(group, names, self.library, self._effects, self._effects.ties)
+                    align(group, names, self.library, self._effects, self._effects.inbound)
             self._merge(record.group, other)
         return bool(others)
 

@@ -25,10 +25,10 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext, Effects, ReadOnlyEffects
-from concoord_ray.runtime.introspection import address
+from concoord_ray.runtime.introspection import identity
 from concoord_ray.store.code import LOCAL, Code, Library
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer
-from concoord_ray.store.groups import Group, Record, Ties
+from concoord_ray.store.groups import Group, InboundReferences, Record
 
 #: A budget with which a digest samples nothing.
 _ALL_NODES = 1 << 40
@@ -40,7 +40,7 @@ def is_known(record: Record, command: Upgrade) -> bool:
     return not command.force and known.issuperset((command.about.class_id, *command.classes))
 
 
-def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects, ties: Ties) -> None:
+def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects, inbound: InboundReferences) -> None:
     """Give an object a new class. Raises whatever user code raises; nothing has changed then."""
     about, object_id = record.info.about, record.info.object_id
     is_same = command.about.class_id == about.class_id
@@ -52,7 +52,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
         for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
             codes.append(library.retain(library.code_for(code_id, pickled)))  # Each may use the ones before.
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
-        rebuild = Rebuild(record.group, library, effects, ties, names)
+        rebuild = Rebuild(record.group, library, effects, inbound, names)
         loaded = rebuild.load_upgraded(record, codes, migrates=migrates and bool(command.migrate))
         instance = loaded.instances[object_id]
         if command.migrate and migrates:
@@ -73,7 +73,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
     )
 
 
-def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, ties: Ties) -> None:
+def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, inbound: InboundReferences) -> None:
     """Give a group that is about to join another that one's version of the classes whose instances it only stores."""
     stored = {place: cls for code in group.codes for place, cls in code.names.items() if place in names}
     changes = {place: names[place] for place, cls in stored.items() if cls is not names[place]}
@@ -82,7 +82,7 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
     for record in group.members.values() if changes else ():
         changes = {place: cls for place, cls in changes.items() if not record.code.uses(place)}
     if changes:
-        rebuild = Rebuild(group, library, effects, ties, changes)
+        rebuild = Rebuild(group, library, effects, inbound, changes)
         rebuild.swap(rebuild.load_again())
 
 
@@ -103,11 +103,13 @@ class _NeedsDefaults(Exception):
 class Rebuild(Reader):
     """Loads a copy of a group with other classes, and puts it in the group's place."""
 
-    def __init__(self, group: Group, library: Library, effects: Effects, ties: Ties, names: dict[str, Any]) -> None:
+    def __init__(
+        self, group: Group, library: Library, effects: Effects, inbound: InboundReferences, names: dict[str, Any]
+    ) -> None:
         """``names`` are the new classes, by "module:Class"."""
         super().__init__(library, effects)
         self._group = group
-        self._ties = ties
+        self._inbound = inbound
         self._names = dict(names)
         self._by_id = dict(library.by_id)
         self._table = ClassTable(self._by_id, [self._names], replaces=True)
@@ -119,7 +121,7 @@ class Rebuild(Reader):
         self._migrates = self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
         self._stored = {code.id: code.stored for code in group.codes}
-        self._old_ties: list[Any] = []
+        self._old_targets: list[Any] = []
         self._object_id = next(iter(group.members))
 
     def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
@@ -134,8 +136,8 @@ class Rebuild(Reader):
         group, data = self._group, self._group.data
         if data is None:
             writer = Writer(self._library, self._effects)
-            self._old_ties = self._ties.of(group)
-            data = writer.write(group, self._old_ties)
+            self._old_targets = self._inbound.of(group)
+            data = writer.write(group, self._old_targets)
             self._stored = {code.id: writer.with_copies(code, group) for code in group.codes}
         try:
             loaded = self.load(group, data)
@@ -168,11 +170,11 @@ class Rebuild(Reader):
             record.code = library.codes[self._code_of[object_id].id]
         group.add_installed(package for code in group.codes for package in code.stored.installed)
         if group.data is None:
-            new = {address(old): tie for old, tie in zip(self._old_ties, loaded.ties, strict=True)}
+            new = {identity(old): target for old, target in zip(self._old_targets, loaded.targets, strict=True)}
             if group.frozen is not None:
-                group.frozen = group.frozen.replaced(lambda tie: new[address(tie)])
+                group.frozen = group.frozen.replaced(lambda target: new[identity(target)])
             elif new:
-                self._ties.replace(lambda tie: new.get(address(tie), tie))
+                self._inbound.replace(lambda target: new.get(identity(target), target))
         group.install(*loaded)
 
     def _prepare(self, group: Group) -> None:

@@ -134,7 +134,7 @@ def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
 
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.executors[0]
-    todo: list[Any] = [instance for _, instance in executor._objects.instances()] + list(executor.ties.all())
+    todo: list[Any] = [instance for _, instance in executor._objects.instances()] + list(executor.inbound.all())
     seen, found = set(map(id, todo)), {}
     for each in todo:
         kind = type(each)
