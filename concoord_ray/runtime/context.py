@@ -14,6 +14,8 @@ from contextvars import Context
 from random import Random
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
+from typing_extensions import override
+
 from concoord_ray.protocol.owners import Owner, Scope
 
 
@@ -319,10 +321,28 @@ class Effects(Protocol):
         """Return a deep copy of a value of this object, in which replicated objects remain themselves."""
 
 
-class ReadOnlyEffects:
-    """Implements ``wait_queue.Effects`` for code that may change nothing: every change raises TypeError."""
+def _refusal(what: str) -> Callable[..., NoReturn]:
+    """Return a method for ``ReadOnlyEffects`` which raises an error that says that the code cannot do ``what``."""
+
+    def refuse(self: ReadOnlyEffects, *_: object, **__: object) -> NoReturn:
+        self._refuse(what)
+
+    return refuse
+
+
+class ReadOnlyEffects(Effects):
+    """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
 
     may_tidy = False
+
+    changing = _refusal("acquire, release or wake")
+    next_token = _refusal("draw a token")
+    alarm = _refusal("set an alarm")
+    parked = _refusal("block")
+    waits = answer = _refusal("wake a waiting call")
+    granted = _refusal("be granted anything")
+    holds = _refusal("hold anything")
+    holds_no_more = released = _refusal("release anything")
 
     def __init__(self, effects: Effects) -> None:
         self._effects = effects
@@ -330,71 +350,31 @@ class ReadOnlyEffects:
         self.saw_time = False
 
     @property
+    @override
     def time_ns(self) -> int:
-        """See ``Effects``."""
         self.saw_time = True
         return self._effects.time_ns
 
     @property
+    @override
     def wall_ns(self) -> int:
-        """See ``Effects``."""
         self.saw_time = True
         return self._effects.wall_ns
 
-    def changing(self) -> None:
-        """See ``Effects``."""
-        self._refuse("acquire, release or wake")
-
+    @override
     def random(self) -> Random:
-        """See ``Effects``."""
         self._refuse("draw random numbers")
 
-    def next_token(self) -> int:
-        """See ``Effects``."""
-        self._refuse("draw a token")
-
-    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
-        """See ``Effects``."""
-        self._refuse("set an alarm")
-
-    def parked(self, waiter: Waiter) -> None:
-        """See ``Effects``."""
-        self._refuse("block")
-
-    def waits(self, waiter: Waiter) -> bool:
-        """See ``Effects``."""
-        self._refuse("wake a waiting call")
-
-    def answer(self, waiter: Waiter, result: Any) -> None:
-        """See ``Effects``."""
-        self._refuse("wake a waiting call")
-
-    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
-        """See ``Effects``."""
-        self._refuse("be granted anything")
-
-    def holds(self, scope: Scope, primitive: Primitive) -> None:
-        """See ``Effects``."""
-        self._refuse("hold anything")
-
-    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
-        """See ``Effects``."""
-        self._refuse("release anything")
-
-    def released(self, since_ns: int) -> None:
-        """See ``Effects``."""
-        self._refuse("release anything")
-
+    @override
     def describe(self, session: int) -> str:
-        """See ``Effects``."""
         return self._effects.describe(session)
 
+    @override
     def is_deleted(self, object_id: int, instance: Any) -> bool:
-        """See ``Effects``."""
         return self._effects.is_deleted(object_id, instance)
 
+    @override
     def copy(self, object_id: int, value: Any) -> Any:
-        """See ``Effects``."""
         return self._effects.copy(object_id, value)
 
     def _refuse(self, what: str) -> NoReturn:
