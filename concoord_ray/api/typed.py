@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
+from concoord_ray.protocol.tags import stored
+
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
@@ -19,6 +21,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+@stored("Typed")
 class Typed:
     """A base class that tells type checkers what ``@replicated`` adds. Annotate handles with the class itself."""
 

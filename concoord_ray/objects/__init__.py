@@ -1,6 +1,6 @@
 """The package's ready-made objects as plain classes; ``concoord_ray`` exports replicated versions."""
 
-from concoord_ray import _name_modules_by_class
+from concoord_ray.aliases import name_modules_by_class
 from concoord_ray.objects.synchronization import (
     Barrier,
     BoundedSemaphore,
@@ -67,4 +67,4 @@ __all__ = [
     "Stack",
 ]
 
-_name_modules_by_class(__name__)
+name_modules_by_class(__name__)

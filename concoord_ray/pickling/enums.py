@@ -11,6 +11,8 @@ import functools
 import operator
 from typing import Any
 
+from concoord_ray.protocol.tags import stored
+
 #: The attribute of an enum that has the members of its other versions, by name.
 _UNKNOWN = "__concoord_unknown__"
 #: In the state of an enum, by name: the attributes that its members have of their own.
@@ -88,6 +90,7 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     return (member_of, (cls, parts, _data_of(member), names)) if parts else (cls, (value,))
 
 
+@stored("member_of")
 def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
     """Return the member of ``cls`` for one of another version of it, whose members had these ``names``.
 

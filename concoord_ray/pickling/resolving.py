@@ -26,7 +26,6 @@ from cloudpickle import cloudpickle as _internals
 
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.fields import Converting, as_instance_of, known_fields
-from concoord_ray.pickling.tags import PACKAGE
 from concoord_ray.pickling.values import (
     IMPORTED,
     KNOWN,
@@ -40,6 +39,7 @@ from concoord_ray.pickling.values import (
     version_from,
 )
 from concoord_ray.pickling.versions import Version, sent_version, set_version
+from concoord_ray.protocol.tags import PACKAGE
 
 #: Classes by ``Version.place``.
 Names = Mapping[str, Any]

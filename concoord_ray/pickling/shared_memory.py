@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator
 from types import CellType, MappingProxyType
 from typing import Any
 
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.introspection import identity, type_name
 
 Reducer = Callable[[Any], Any]
@@ -80,6 +81,7 @@ def _reducer_of_iterator(name: str, walk: Callable[[Any], Iterator[Any]]) -> Red
     return reduce
 
 
+@stored("iterator")
 def _iterator(mapping: Any, name: str, walk: Callable[[Any], Iterator[Any]], passed: int) -> Iterator[Any]:
     iterator = walk(getattr(dict, name)(mapping))
     for _ in range(passed):
@@ -87,6 +89,7 @@ def _iterator(mapping: Any, name: str, walk: Callable[[Any], Iterator[Any]], pas
     return iterator
 
 
+@stored("broken_iterator")
 def _broken_iterator() -> Iterator[Any]:
     """Return an iterator that raises because its dict has changed."""
     mapping = {None: None}
@@ -104,6 +107,7 @@ def _reduce_cell(cell: CellType) -> Any:
     return CellType, (), (value,), None, None, _fill_cell
 
 
+@stored("fill_cell")
 def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
 
@@ -158,6 +162,7 @@ def _reduce_memoryview(view: memoryview) -> Any:
     return _memoryview, (owner, begin, view.format, view.itemsize, view.shape, view.strides, view.readonly)
 
 
+@stored("memoryview")
 def _memoryview(
     owner: Any, begin: int, code: Any, item_bytes: int, shape: tuple[int, ...], strides: tuple[int, ...], readonly: bool
 ) -> Any:
@@ -287,6 +292,7 @@ def _octets(storage: Any) -> memoryview:
     return memoryview((ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())).cast("B")
 
 
+@stored("storage")
 def _storage(kind: Any, contents: bytearray) -> Any:
     storage = kind(len(contents))
     _octets(storage)[:] = contents
@@ -294,6 +300,7 @@ def _storage(kind: Any, contents: bytearray) -> Any:
     return storage
 
 
+@stored("typed_storage")
 def _typed_storage(storage: Any, dtype: Any) -> Any:
     return sys.modules["torch"].storage.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
 
@@ -332,6 +339,7 @@ def _first(plain: Any) -> int:
     return place
 
 
+@stored("owning_array")
 def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[int, ...]) -> Any:
     new = sys.modules["numpy"].ndarray.__new__
     if order == tuple(range(len(shape))):
@@ -342,6 +350,7 @@ def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[in
     return turned.transpose([order.index(axis) for axis in range(len(shape))]).copy(order="K")
 
 
+@stored("fill_array")
 def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> None:
     contents, may_write, attributes = state
     if isinstance(contents, list):
@@ -356,6 +365,7 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
     _set_attributes(made, attributes)
 
 
+@stored("array_view")
 def _array_view(
     kind: Any, owner: Any, dtype: Any, place: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
 ) -> Any:
@@ -385,6 +395,7 @@ def _view_of_objects(memory: Any, dtype: Any, place: int, shape: tuple[int, ...]
     return sys.modules["numpy"].lib.stride_tricks.as_strided(memory[item:], shape, strides)
 
 
+@stored("set_attributes")
 def _set_attributes(made: Any, attributes: dict[str, Any] | None) -> None:
     if attributes:
         vars(made).update(attributes)

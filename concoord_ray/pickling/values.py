@@ -5,7 +5,7 @@ All of it uses pip's cloudpickle, since Ray's vendored copy tracks class identit
 - Code that is **not installed** is sent by value, with its whole top-level package: an ensemble outlives its drivers
   and cannot import what only they have.
 - A class is sent with its **version** (``classes``); ``identity`` says which class it is on a replica.
-- This package's own classes and functions are sent by **tag** (``schema``).
+- This package's own classes and functions are sent by **tag** (``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that all code has the same one.
 - A **handle** is encoded as its object's id, and decoded in the executor as that object: two conditions can share a
   lock.
@@ -33,7 +33,6 @@ from cloudpickle import cloudpickle as _internals
 
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.pickling.fields import Converting, as_instance_of, known_fields
-from concoord_ray.pickling.tags import MOVED, home_of, reduce_tagged, tagged
 from concoord_ray.pickling.versions import (
     LruCache,
     Version,
@@ -52,6 +51,7 @@ from concoord_ray.pickling.versions import (
 )
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.introspection import identity, said
 from concoord_ray.runtime.methods import without_additions
 
@@ -75,6 +75,7 @@ class Reference:
         raise TypeError(f"{type(self).__name__} does not say which object it stands for")
 
 
+@stored("Placeholder")
 class Placeholder(NamedTuple):
     """A top-level argument that was an ObjectRef in the caller; its value is sent separately."""
 
@@ -261,10 +262,12 @@ def encode_class(cls: type) -> bytes:
     return buffer.getvalue()
 
 
+@stored("class_of")
 def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
     raise pickle.UnpicklingError(f"{version[1]} is to be found by an ``Unpickler``, which knows other classes")
 
 
+@stored("handle_of")
 def _handle_of(ensemble: str, info: Any) -> Any:
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
@@ -273,6 +276,7 @@ _sentinels: dict[str, object] = {}
 _sentinel_names: dict[object, str] = {}
 
 
+@stored("sentinel")
 def _sentinel(name: str) -> object:
     """Return the sentinel of a name. It has no state, so all executors of a process may share it."""
     sentinel = _sentinels.setdefault(name, object())
@@ -323,15 +327,16 @@ class Finder:
             return self._tagged
         if name == "subimport" and module == _internals.__name__:
             return imported
-        if name == _class_of.__name__ and module == __name__:
-            return self._class_of
-        if name == _handle_of.__name__ and module == __name__:
-            return self._resolve
         find: Any = self._makers.get(IMPORTED, imported)
-        return self._makers.get((module, name)) or find(*MOVED.get((module, name), (module, name)))
+        return self._makers.get((module, name)) or find(module, name)
 
     def _tagged(self, tag: str, version: int) -> Any:
-        return self.find_class(*home_of(tag, version))
+        found = tagged(tag, version)
+        if found is _class_of:
+            return self._class_of
+        if found is _handle_of:
+            return self._resolve
+        return self._makers.get((found.__module__, found.__name__), found)
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes) -> Any:
         known = self._makers[KNOWN](Version(*version))
@@ -543,6 +548,7 @@ def _needs_rebuilding(cls: type[BaseException]) -> bool:
     return builtin is not cls and (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
 
 
+@stored("rebuild_error")
 def rebuild_error(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
     """Create an exception without calling its class's own ``__init__``."""
     builtin = builtin_base(cls)

@@ -44,6 +44,7 @@ import cloudpickle
 from cloudpickle import cloudpickle as _internals
 
 from concoord_ray.pickling.digest import PLAIN, digest
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import without_additions
@@ -123,10 +124,12 @@ class CommandCache:
         self._cached = None
 
 
+@stored("new_cache")
 def _new_cache() -> CommandCache:
     return CommandCache.__new__(CommandCache)
 
 
+@stored("StateProperty")
 class StateProperty(functools.cached_property[Any]):
     """A ``functools.cached_property`` whose value is part of the state: reads compute it without storing it."""
 
@@ -162,10 +165,12 @@ def reduce_dispatcher(function: Any) -> tuple[Any, ...]:
     return _new_dispatcher, (), dict(function.registry), None, None, _fill_dispatcher
 
 
+@stored("new_dispatcher")
 def _new_dispatcher() -> Any:
     return functools.singledispatch(len)  # Replaced by ``_fill_dispatcher``.
 
 
+@stored("fill_dispatcher")
 def _fill_dispatcher(dispatcher: Any, registry: dict[type, Callable[..., Any]]) -> None:
     for cls, function in registry.items():
         dispatcher.register(cls, function)

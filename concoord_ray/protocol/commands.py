@@ -16,6 +16,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
+from concoord_ray.protocol.tags import stored
 
 #: ``Verdict.entry`` before the first entry of a slot, while timers fire; and after the last one.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
@@ -166,6 +167,7 @@ class ExpireSession(_Command, frozen=True, array_like=True, tag=3):
     seen_slot: int
 
 
+@stored("Parameter")
 class Parameter(msgspec.Struct, frozen=True, array_like=True):
     """A parameter of a method, as shown by ``help``."""
 
@@ -177,6 +179,7 @@ class Parameter(msgspec.Struct, frozen=True, array_like=True):
     default: str = ""
 
 
+@stored("Help")
 class Help(msgspec.Struct, frozen=True, array_like=True):
     """A method's ``help`` text."""
 
@@ -186,6 +189,7 @@ class Help(msgspec.Struct, frozen=True, array_like=True):
     returns: str = ""
 
 
+@stored("About")
 class About(msgspec.Struct, frozen=True, array_like=True):
     """A class's description for processes outside the ensemble."""
 
@@ -251,6 +255,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     object_id: int
 
 
+@stored("Call")
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -429,6 +434,7 @@ Command = Union[
 ]
 
 
+@stored("ObjectInfo")
 class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     """An object's description for its handles."""
 

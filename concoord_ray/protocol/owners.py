@@ -8,10 +8,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.protocol.tags import stored
+
 #: Separates the thread's name from its Ray task in an owner's name.
 IN_TASK = "@"
 
 
+@stored("Scope")
 class Scope(NamedTuple):
     """A part of a session whose holdings are released together: a Ray task, or (``task`` empty) the rest."""
 
@@ -19,6 +22,7 @@ class Scope(NamedTuple):
     task: str
 
 
+@stored("Owner")
 class Owner(msgspec.Struct, frozen=True, gc=False):
     """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart."""
 

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 import msgspec
 
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.tags import stored
 
 #: Limits of an object's measured snapshot size (bytes) and of its shown repr (characters).
 MOST_BYTES = 1 << 20
 
 
+@stored("Holder")
 @dataclass(frozen=True, slots=True)
 class Holder:
     """One holder: ``process`` is its program, pid and host, ``owner`` its thread or task there."""
@@ -29,6 +31,7 @@ class Holder:
     name: str | None = None
 
 
+@stored("Waiting")
 @dataclass(frozen=True, slots=True)
 class Waiting:
     """One waiting call, and for how many seconds it has waited."""
@@ -43,6 +46,7 @@ class Waiting:
     method: str = ""
 
 
+@stored("Inspection")
 @dataclass(frozen=True, slots=True)
 class Inspection:
     """One primitive at one moment. ``waiting`` is in the order in which calls will be served."""

@@ -17,8 +17,10 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from typing_extensions import override
 
 from concoord_ray.protocol.owners import Owner, Scope
+from concoord_ray.protocol.tags import stored
 
 
+@stored("CallContext")
 class CallContext:
     """One execution of one command. ``seq`` is 0 when the ensemble itself acts, on a timer or an expiry."""
 
@@ -70,6 +72,7 @@ class CallContext:
         return f"<concoord command session={self.session:016x} seq={self.seq} object={self.object_id}>"
 
 
+@stored("now")
 def now() -> float:
     """Return wall time in seconds since the epoch, the same on every replica and never falling; for replicated methods.
 
@@ -79,6 +82,7 @@ def now() -> float:
     return current().effects.wall_ns / 1e9
 
 
+@stored("random")
 def random() -> Random:
     """Return a ``random.Random`` that draws the same numbers on every replica; for replicated methods."""
     return current().effects.random()
@@ -124,6 +128,7 @@ class entered:  # noqa: N801  # Used as a function, like contextlib's own.
         _current.pop()
 
 
+@stored("Held")
 class Held(NamedTuple):
     """One grant that was not given back yet."""
 
@@ -138,6 +143,7 @@ class Held(NamedTuple):
 _P = TypeVar("_P", bound="Primitive")
 
 
+@stored("Primitive")
 class Primitive:
     """Base of everything that parks calls, or grants things that can be taken back.
 
@@ -199,6 +205,7 @@ def _no_copy(primitive: Primitive) -> str:
     )
 
 
+@stored("Waiter")
 class Waiter:
     """One parked call."""
 
@@ -247,6 +254,7 @@ class Waiters(Protocol):
         """Take out a waiter from any position."""
 
 
+@stored("Alarm")
 class Alarm:
     """A point in ensemble time at which ``primitive._rings`` is called, whether or not a call waits.
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
@@ -15,6 +16,7 @@ from concoord_ray.runtime.waiting import WaitQueue
 MAX_DIFFERENT = 1_000
 
 
+@stored("GuardInputs")
 class GuardInputs(NamedTuple):
     """The inputs of a guard besides the object."""
 
@@ -24,6 +26,7 @@ class GuardInputs(NamedTuple):
     values: tuple[bytes, ...] = ()
 
 
+@stored("Place")
 class _Place(NamedTuple):
     """A waiting call's entry."""
 
@@ -45,6 +48,7 @@ def has_run(waiter: Waiter) -> bool:
     return not isinstance(waiter.primitive, GuardQueue)
 
 
+@stored("GuardQueue")
 class GuardQueue(Primitive):
     """The guarded calls that wait in one object. ``@when(guard)`` parks a call until its guard holds (Ada's entries).
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
+from concoord_ray.protocol.tags import stored
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _T_co = TypeVar("_T_co", covariant=True)
@@ -194,6 +195,7 @@ def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
     return mark
 
 
+@stored("Guard")
 class Guard(NamedTuple):
     """The guard of one method, and which arguments of a call it sees."""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import completed
@@ -19,6 +20,7 @@ class CallbackFailed(Exception):
     """A timer's callback has raised the cause of this exception, and there is no caller to receive it."""
 
 
+@stored("Timer")
 class Timer(Primitive):
     """A pending ``concoord.call_later``. Keep it in an attribute if it may have to be cancelled."""
 
@@ -52,6 +54,7 @@ class Timer(Primitive):
             raise CallbackFailed from error
 
 
+@stored("call_later")
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
     """Run ``callback(*args)`` once, after ``seconds``; for replicated methods. Usually it is a method of ``self``.
 

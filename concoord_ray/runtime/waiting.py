@@ -19,11 +19,13 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
 
 # Primitives, and the FIFO queue that their calls wait in.
 
 
+@stored("Parked")
 class Parked(Enum):
     """The type of ``PARKED``, which a method returns when its call has to wait. The reply is sent on wake-up."""
 
@@ -39,6 +41,7 @@ class Raised(NamedTuple):
     error: BaseException
 
 
+@stored("WaitQueue")
 class WaitQueue:
     """Parked calls in order of arrival. All operations but iteration take constant time."""
 
@@ -101,6 +104,7 @@ class WaitQueue:
         current().effects.answer(waiter, result)
 
 
+@stored("SeveralQueues")
 class SeveralQueues(WaitQueue):
     """Several queues as one: a call that is parked here is in each of them, and leaves all at once."""
 

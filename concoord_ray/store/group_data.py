@@ -29,6 +29,7 @@ from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, entered
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.introspection import identity
@@ -63,14 +64,17 @@ class Reached(NamedTuple):
     classes: list[type]
 
 
+@stored("supplied")
 def _supplied(what: str, *args: Any) -> Any:
     raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {what}")
 
 
+@stored("bound")
 def _bound(instance: Any, name: str) -> MethodType:
     return MethodType(getattr(type(instance), name, partial(_removed, name)), instance)
 
 
+@stored("removed")
 def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
     raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
 

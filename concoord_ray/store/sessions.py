@@ -20,6 +20,7 @@ from concoord_ray.protocol.commands import HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.guards import has_run
 
@@ -32,6 +33,7 @@ def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
     return span if last - first < len(seqs) else list(filter(span.__contains__, seqs))
 
 
+@stored("RevocableGrant")
 class RevocableGrant(NamedTuple):
     """Something that a call was granted, kept as long as cancelling the call could still take it back."""
 

@@ -3,7 +3,7 @@
 A replicated object holds them as attributes, and returns what their methods return.
 """
 
-from concoord_ray import _name_modules_by_class
+from concoord_ray.aliases import name_modules_by_class
 from concoord_ray.objects.locks import (
     DBarrier,
     DCondition,
@@ -35,4 +35,4 @@ __all__ = [
     "DSemaphore",
 ]
 
-_name_modules_by_class(__name__)
+name_modules_by_class(__name__)

@@ -83,7 +83,7 @@ def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     with zipfile.ZipFile(client) as archive:
         names = archive.namelist()
     licences = [name.split("/")[2].partition("-")[0] for name in names if "/licenses/" in name]
-    assert sorted(licences) == ["cloudpickle", "dnspython", "msgspec", "pycryptodomex"]
+    assert sorted(licences) == ["cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typing_extensions"]
     own = {
         name
         for name in names

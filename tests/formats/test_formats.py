@@ -20,7 +20,7 @@ import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
 from concoord_ray.disk.files import read_file
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.pickling import tags
+from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.store.table import refuse
@@ -121,15 +121,15 @@ def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     assert isinstance(log, RestoredLog)
     data = b"".join([bytes(log.executors[0].snapshot()), *log.batches])
     pickled_names = re.findall(rb"\x8c.(concoord_ray[\w.]*)\x94", data, re.DOTALL)
-    assert set(pickled_names) == {b"concoord_ray.pickling.tags"}
+    assert set(pickled_names) == {b"concoord_ray.protocol.tags"}
 
 
 def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
-    found = {tags.tagged(tag, 1) for tag in tags.HOMES}
+    found = {tags.tagged(tag, 1) for tag in list(tags._by_tag)}
     for package, names in ((objects, objects), (concoord, objects), (threadingobject, threadingobject)):
         assert {getattr(package, name) for name in names.__all__} <= found
     with pytest.raises(pickle.UnpicklingError, match="later release"):
-        tags.tagged("lock/DLock", 99)
+        tags.tagged("Lock", 99)
 
 
 def attributes_by_tag() -> dict[str, str]:
@@ -150,6 +150,6 @@ def attributes_by_tag() -> dict[str, str]:
 
 
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
-    """``pickling.tags`` says what to do. Add lines to the file, and change none."""
+    """``protocol.tags`` says what to do. Add lines to the file, and change none."""
     recorded = json.loads((FOLDER / "attributes.json").read_text(encoding="utf-8"))
     assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag) != names} == {}

@@ -18,18 +18,11 @@ def run(script: str) -> str:
     return subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout
 
 
-def test_type_checkers_find_every_public_name() -> None:
-    tree = ast.parse(Path(concoord.__file__).read_text())
-    block = next(each for each in tree.body if isinstance(each, ast.If))
-    named = {
-        name.name: f"{each.module}"
-        for each in (*tree.body, *block.body)
-        if isinstance(each, ast.ImportFrom) and f"{each.module}".startswith("concoord_ray.")
-        for name in each.names
-    }
-    assert sorted(named) == sorted(concoord.__all__)
-    lazy = {name: module for name, module in named.items() if module != "concoord_ray.errors"}
-    assert {name: f"concoord_ray.{concoord._HOMES.get(name, 'api.shipped')}" for name in lazy} == lazy
+def test_the_public_names_are_those_that_type_checkers_see() -> None:
+    stub = ast.parse(Path(concoord.__file__).with_suffix(".pyi").read_text())
+    exported = [name.asname for each in stub.body if isinstance(each, ast.ImportFrom) for name in each.names]
+    assert "Lock" in exported
+    assert sorted(exported, key=str) == concoord.__all__
     assert all(getattr(concoord, name) is not None for name in concoord.__all__)
 
 

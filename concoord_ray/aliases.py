@@ -1,0 +1,76 @@
+"""ConCoord's module names, for objects that were written for it.
+
+``import concoord`` gives this package, and ``concoord.threadingobject.dsemaphore`` gives the module that has
+``DSemaphore``. No module is loaded twice. This works in every process that has imported ``concoord_ray``, executors
+included. Any other installed module or package called ``concoord`` takes precedence.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+
+from typing_extensions import override
+
+_PACKAGE = __name__.partition(".")[0]
+
+
+class _AliasLoader(Loader):
+    """Returns a module that is already imported."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self._module = module
+        self._spec = module.__spec__
+
+    @override
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return self._module
+
+    @override
+    def exec_module(self, module: ModuleType) -> None:
+        """Restore the module's own spec, which the import system has just replaced by that of the alias."""
+        module.__spec__ = self._spec
+
+
+class AliasFinder(MetaPathFinder):
+    """Finds ``concoord`` and its modules.
+
+    It must be the first finder, because Python's own would load the files a second time.
+    """
+
+    @override
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        top, _, inner = fullname.partition(".")
+        if top != "concoord" or (sys.modules.get(top) is not sys.modules[_PACKAGE] if inner else self._is_taken()):
+            return None
+        package, *module_name = inner.split(".", 1)
+        real = ".".join((_PACKAGE, "objects" if package == "object" else package, *module_name)).rstrip(".")
+        if find_spec(real) is None:
+            return None
+        module = import_module(real)
+        return ModuleSpec(
+            fullname, _AliasLoader(module), origin=module.__file__, is_package=hasattr(module, "__path__")
+        )
+
+    def _is_taken(self) -> bool:
+        """Return whether another module has the name. A directory without ``__init__.py`` does not count."""
+        specs = (finder.find_spec("concoord", None) for finder in sys.meta_path if type(finder) is not AliasFinder)
+        return any(spec is not None and spec.origin is not None for spec in specs)
+
+
+def name_modules_by_class(package: str) -> None:
+    """Let each class of a package be imported from a module of its own, as in ConCoord.
+
+    ``objects.rlock`` is then the module that has ``RLock``.
+    """
+    home = sys.modules[package]
+    for name in vars(home)["__all__"]:
+        module = sys.modules[getattr(home, name).__module__]
+        setattr(home, name.lower(), sys.modules.setdefault(f"{package}.{name.lower()}", module))

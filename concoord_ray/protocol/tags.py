@@ -1,0 +1,63 @@
+"""Tags: the names under which this package's own classes and functions appear in pickles.
+
+Pickle normally refers to a class by its module and name. Logs and snapshots outlive releases, so our classes declare a
+tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freely. After a release these rules hold:
+
+- A tag is never changed, removed, or given to something else.
+- If a class gets other attributes, raise its ``version``. The class must still accept the older attributes, through
+  defaults on the class or through ``__setstate__``. A release refuses versions that it does not know.
+
+``tests/formats`` records the attributes of each tag and version, and fails if they change.
+"""
+
+from __future__ import annotations
+
+import importlib
+import pickle
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Code = TypeVar("_Code", bound=Callable[..., Any])
+
+PACKAGE = __name__.partition(".")[0]
+#: Modules with tags that a process may not have imported yet. They are imported, in this order, to find an unknown tag.
+_IMPORTED_ON_DEMAND = ("objects", "objects.subclasses", "api.typed")
+
+#: The class or function of each tag, with its version.
+_by_tag: dict[str, tuple[Any, int]] = {}
+#: The tag and version of each class or function, by its module and name.
+_by_name: dict[tuple[str, str], tuple[str, int]] = {}
+
+
+def stored(tag: str, *, version: int = 1) -> Callable[[_Code], _Code]:
+    """Return a decorator that gives a class or function its tag. It raises ValueError if the tag is taken."""
+
+    def declare(code: _Code) -> _Code:
+        name = code.__module__, code.__name__
+        if tag in _by_tag and name not in _by_name:
+            raise ValueError(
+                f"{code.__name__} needs another tag than {tag!r}, which {_by_tag[tag][0]!r} has."
+            )
+        _by_tag[tag], _by_name[name] = (code, version), (tag, version)
+        return code
+
+    return declare
+
+
+def reduce_tagged(code: Any) -> Any:
+    """Return how to pickle a class or function by its tag; None if it has none."""
+    declared = _by_name.get((code.__module__, code.__name__))
+    return None if declared is None else (tagged, declared)
+
+
+def tagged(tag: str, version: int) -> Any:
+    """Return the class or function of a tag. Raises UnpicklingError if a later release wrote the tag or its version.
+
+    Pickles refer to this function by module and name, so it must never move.
+    """
+    for module in _IMPORTED_ON_DEMAND:
+        if tag not in _by_tag:
+            importlib.import_module(f"{PACKAGE}.{module}")
+    if tag not in _by_tag or version > _by_tag[tag][1]:
+        raise pickle.UnpicklingError(f"version {version} of {tag} is from a later release: update {PACKAGE} here")
+    return _by_tag[tag][0]
