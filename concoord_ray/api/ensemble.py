@@ -244,7 +244,7 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
 
 def _await_end(name: str, until_s: float) -> NameRecord:
     """Return what holds the name, after waiting while it is being stopped."""
-    while (held := records.find_holder(name)).is_ending:
+    while (held := records.find_record(name)).is_ending:
         if time.monotonic() > until_s:
             rescued = None if held.plan is None else held.plan.rescued
             if rescued is not None:

@@ -154,7 +154,7 @@ def _take_over(plan: Plan, old: Plan | None, seed: bytes, until_s: float) -> Non
     """Replace the old ensemble, if there is one, by the new one, started from ``seed``."""
     if old is not None:
         destroy(old, plan)
-    held = records.find_holder(plan.name)
+    held = records.find_record(plan.name)
     is_ours = held.plan is not None and held.plan.run_id == plan.run_id
     if not is_ours and not records.propose(Run(plan), held):
         raise ConfigurationError(
@@ -215,7 +215,7 @@ def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s:
     if old is None:
         raise ConfigurationError(f"There is no ensemble called {name!r} to recover: give source=, a backup's file.")
     found = gather_status(old)
-    if found.is_healthy and not records.find_holder(name).is_ending:  # Otherwise it is being stopped.
+    if found.is_healthy and not records.find_record(name).is_ending:  # Otherwise it is being stopped.
         raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
     return _furthest_state(old, found, until_s)
 

@@ -549,7 +549,7 @@ class Terminal:
         with self._lock:
             self._release()
             with _turn(self.plan, until_s):
-                if not records.is_held_by(self.plan):
+                if not records.is_active(self.plan):
                     return LeaveOutcome.GONE
                 if not any(name.startswith(_MEMBER) for name in _taken(self.plan)):
                     shutdown(self.plan.name)
@@ -566,7 +566,7 @@ class Terminal:
         """
         until_s = time.monotonic() + timeout_s
         while True:
-            held = records.find_holder(self.plan.name)
+            held = records.find_record(self.plan.name)
             if held.plan is None:
                 return False
             if held.phase is Phase.RUNNING:

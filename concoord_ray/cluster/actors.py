@@ -24,6 +24,7 @@ import msgspec
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+from typing_extensions import override
 
 from concoord_ray.cluster import records
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
@@ -38,7 +39,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
 from concoord_ray.ray_private import draining_nodes
-from concoord_ray.roles.directory import Boot, HostInfo, MemberReport, gateway_index
+from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.participant import exit_broken
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def alive_nodes() -> dict[str, Any]:
 
 
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
-    """Return the nodes that count as alive, by id. Members have lately not worked on those that ``failed``."""
+    """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
     draining = draining_nodes() | records.drained_nodes()
     return {
         node_id: Node(
@@ -86,7 +87,7 @@ def on_head() -> dict[str, float]:
 
 
 def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:
-    """Create a group that makes an autoscaler add ``count`` nodes for members. The caller removes it."""
+    """Create a pending placement group that makes an autoscaler add ``count`` nodes. The caller removes the group."""
     others = {_NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
     selectors = [others | config.label_selector] * count
     made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
@@ -94,12 +95,12 @@ def request_nodes(config: Config, count: int, besides: Collection[str], name: st
 
 
 def all_groups_of(plan: Plan) -> list[PlacementGroup]:
-    """Return every existing group of this run of the ensemble, whatever its size was."""
+    """Return all existing placement groups of the plan's run."""
     return existing(group_name for group_name in group_names(plan.name) if plan.has_group(group_name))
 
 
 def group_names(name: str) -> list[str]:
-    """Return the group names, removed groups included, of every run of every ensemble with this name."""
+    """Return the names of all placement groups that ensembles with this name have ever had, removed ones included."""
     table: Any = ray.util.placement_group_table  # It has no types.
     names = [str(group["name"]) for group in table().values()]
     return [group_name for group_name in names if group_name.startswith(f"concoord:{name}:")]
@@ -173,16 +174,16 @@ _VIEW_POLL_S = 0.5
 _RECONCILER_POLL_S = 10.0
 
 
-class RayDiscovery:
-    """Implement ``roles.directory.Discovery`` with GCS and named actors, in threads: the role's loop never blocks."""
+class RayDiscovery(Discovery):
+    """Discovery through the GCS and named actors. It asks Ray in threads, so the role's event loop never blocks."""
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
         #: Set when the first view is worth looking for at once.
         self.view_announced = asyncio.Event()
 
+    @override
     async def view(self) -> View:
-        """See ``Discovery``."""
         while True:
             try:
                 view = await asyncio.to_thread(records.find_valid_view, self._plan)
@@ -195,8 +196,8 @@ class RayDiscovery:
                 await asyncio.wait_for(self.view_announced.wait(), _VIEW_POLL_S)
             self.view_announced.clear()
 
+    @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        """See ``Discovery``."""
         layout = await asyncio.to_thread(records.find_layout, self._plan)
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))
@@ -250,7 +251,7 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
 
 
 def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
-    """Import the class of one role: all of them take twice as long as an acceptor's, and clients need none."""
+    """Import only the class of this role. Importing all takes twice as long as an acceptor's, and clients need none."""
     if role is Role.ACCEPTOR:
         from concoord_ray.roles.acceptor import AcceptorRole  # noqa: PLC0415
 
@@ -285,7 +286,7 @@ class RoleActor:
         context = ray.get_runtime_context()
         with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
             warnings.simplefilter("ignore", DeprecationWarning)
-            place = HostInfo(
+            host = HostInfo(
                 str(ray.util.get_node_ip_address()),  # type: ignore[no-untyped-call]
                 context.get_node_id(),
                 os.getpid(),
@@ -299,12 +300,12 @@ class RoleActor:
         self._boot = decoded
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
-        if not await self._start(decoded, place):
-            self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, place))
+        if not await self._start(decoded, host):
+            self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, host))
 
-    async def _start(self, boot: Boot, place: HostInfo) -> bool:
+    async def _start(self, boot: Boot, host: HostInfo) -> bool:
         try:
-            role = _class_of(boot.role)(boot, place, self._discovery)
+            role = _class_of(boot.role)(boot, host, self._discovery)
             await role.start()
         except Exception as error:
             is_known = str(error) == self._fault
@@ -321,12 +322,12 @@ class RoleActor:
             self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
-    async def _keep_starting(self, boot: Boot, place: HostInfo) -> None:
+    async def _keep_starting(self, boot: Boot, host: HostInfo) -> None:
         backoff = Backoff(boot.config.disk_retry_s / 8, boot.config.disk_retry_s)
         is_started = False
         while not is_started:
             await asyncio.sleep(backoff.next_s())
-            is_started = await self._start(boot, place)
+            is_started = await self._start(boot, host)
         logger.critical("%s %d has started after all", boot.role, boot.index)
 
     @ray.method(concurrency_group=_STATUS)
@@ -352,10 +353,11 @@ class RoleActor:
         self._discovery.view_announced.set()
 
     async def stop(self) -> None:
-        """Leave the ensemble for good: stop all communication, though the process takes a while to end.
+        """Leave the ensemble for good: stop all communication now, since the process takes a while to end.
 
         The caller kills the actor next. If the caller is interrupted or dies before that, the process ends by itself
-        after a timeout, and Ray restarts it as an ordinary member. Otherwise a silent member would keep the name.
+        after a timeout, and Ray restarts it as an ordinary member. Otherwise an actor that never answers would block
+        the member's name.
         """
         if self._role is None:
             return
@@ -398,15 +400,15 @@ class ReplicaActor(RoleActor):
     """The Ray actor around a replica."""
 
     async def snapshot(self, applied_slot: int) -> bytes:
-        """See ``ReplicaRole.snapshot``."""
+        """Return a snapshot that has the effects of every slot below ``applied_slot``."""
         return await (await self._replica()).snapshot(applied_slot)
 
     async def seed(self, snapshot: bytes) -> None:
-        """See ``ReplicaRole.seed``."""
+        """Load the snapshot from which a recovered ensemble begins."""
         await (await self._replica()).seed(snapshot)
 
     async def hand_over(self, index: int) -> bool:
-        """See ``ReplicaRole.hand_over``."""
+        """Pass the leadership to the replica at ``index``, and return whether that was possible."""
         return (await self._replica()).hand_over(index)
 
     async def _replica(self) -> ReplicaRole:
@@ -423,7 +425,10 @@ class GatewayActor(RoleActor):
         self._retiring = asyncio.get_running_loop().create_task(self._retire())
 
     async def collect(self) -> Any:
-        """See ``GatewayRole.collect``. The key is this task's id: an argument would cost a quarter of a Ray call."""
+        """Return the result of one call, as the value of this task's ObjectRef.
+
+        The call is identified by the id of this task, because an argument would cost a quarter of a Ray call.
+        """
         gateway = await self._gateway()
         return await gateway.collect(str(self._context.get_task_id()))
 
@@ -433,11 +438,11 @@ class GatewayActor(RoleActor):
         await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
 
     async def leave(self) -> None:
-        """See ``GatewayRole.leave``."""
+        """Tell all waiting callers that the ensemble is being shut down."""
         await (await self._gateway()).leave()
 
     async def alone(self) -> None:
-        """See ``GatewayRole.alone``."""
+        """Wait, for a limited time, until no process uses this gateway any more."""
         await (await self._gateway()).alone()
 
     async def _gateway(self) -> GatewayRole:
@@ -470,7 +475,10 @@ class _PlacementGroup(NamedTuple):
 
 
 def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
-    """Return the groups of a layout by index. Clients need a registry, so one without a node joins other members."""
+    """Return the placement groups of a layout, by index.
+
+    Clients need a registry. So a registry whose index has no node runs on the node of other members meanwhile.
+    """
     groups = {}
     shelter = next(filter(None, layout.nodes.values()), "")
     for index, node_id in layout.nodes.items():
@@ -491,16 +499,18 @@ def unplaced(plan: Plan, layout: Layout) -> set[int]:
 
 
 def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
-    """Make Ray's groups and actors those of the layout; return the members that were started, None if it is old.
+    """Start and stop placement groups and actors to match the layout. Return the members that were started.
 
-    Safe to interrupt and to repeat. What is to be stopped is looked up before the layout is confirmed to be the
-    current one, so a slow caller stops nothing that a later layout has started.
+    Return None, and change nothing, if the layout is no longer the recorded one.
+
+    Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
+    a slow caller never stops an actor that a later layout has started.
     """
     groups, prefix = _groups_of(plan, layout), f"{plan.group_name}:members:"
     running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
     in_use = {name for name in names_in_use() if name.startswith(prefix)}
     stale = existing(in_use - {group.name for group in groups.values()})
-    if records.find_layout(plan) != layout or not records.is_held_by(plan):
+    if records.find_layout(plan) != layout or not records.is_active(plan):
         return None
     kept = {member for group in groups.values() if group.name in in_use for member in group.members}
     _stop(plan, layout, {member: actor for member, actor in running.items() if actor is not None}, kept)
@@ -508,9 +518,9 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
         ray.util.remove_placement_group(each)
     missing = {member for group in groups.values() for member in group.members} - (kept & running.keys())
     placed = {index: _group(*groups[index][:2]) for index in {index for _, index in missing}}
-    # All others look for the registries, and replicas take longer to start than acceptors.
+    # Registries start first, since all others look for them. Replicas are next: they start more slowly than acceptors.
     started = [member for member in reversed(layout.members(plan.config)) if member in missing]
-    if any(role is Role.REGISTRY for role, _ in kept):  # Votes come first then: their old node may have little time.
+    if any(role is Role.REGISTRY for role, _ in kept):  # Then acceptors start first: their old node may go soon.
         started.reverse()
     for role, index in started:
         _create_role(plan, role, index, placed[index], revive if role is Role.REGISTRY else None)
@@ -524,10 +534,10 @@ def running_members(plan: Plan) -> list[tuple[Role, int]]:
 
 
 def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
-    """Kill the actors that are not ``kept``.
+    """Kill the actors that are not in ``kept``.
 
-    Those that are no members any more leave first: a process that is ending still answers, and could be taken into a
-    view that it is missing from at once.
+    Actors that the layout no longer names close their connections first. A killed process still answers for a moment,
+    so the leader could otherwise take it into a view just before it disappears.
     """
     members = layout.members(plan.config)
     if former := [actor for member, actor in running.items() if member not in members]:
@@ -543,7 +553,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
 
 
 def wait(refs: list[Any], timeout_s: float) -> list[Any]:
-    """Wait for all of these calls; return those that have ended in time."""
+    """Wait for all of these calls, and return the refs of the calls that ended in time."""
     return ray.wait(refs, num_returns=len(refs), timeout=timeout_s)[0] if refs else []
 
 
@@ -594,10 +604,12 @@ def snapshot_of(plan: Plan, index: int, applied_slot: int, timeout_s: float) -> 
 
 def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
     """Have every replica start from this snapshot, before the first view is decided. Raises ConfigurationError."""
-    held = ray.put(snapshot)
+    snapshot_ref = ray.put(snapshot)
     names = [plan.actor_name(Role.REPLICA, index) for index in range(size.replicas)]
     try:
-        ray.get([ray.get_actor(name, namespace=NAMESPACE).seed.remote(held) for name in names], timeout=timeout_s)
+        ray.get(
+            [ray.get_actor(name, namespace=NAMESPACE).seed.remote(snapshot_ref) for name in names], timeout=timeout_s
+        )
     except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
         raise ConfigurationError(
             f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
@@ -607,7 +619,7 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
 def gateway_on(plan: Plan, node_id: str) -> Any:
     """Return the actor handle of a node's gateway, which is started if there is none.
 
-    It asks for no resources, so it fits on a full node. If the node is draining, it runs on another. Only then
+    It asks for no resources, so it fits on a full node. If the node is draining, the gateway runs on another. Only then
     is its affinity soft: Ray puts an actor without resources on a random node, unless its affinity is hard.
     """
     options = {
@@ -616,7 +628,7 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
         "memory": None,
         "enable_task_events": False,
         "max_task_retries": -1,
-        # Enough for all calls that can wait, so that these never keep out the call that they wait for.
+        # More than the number of calls that can wait. Otherwise they could block the call that would wake them.
         "max_concurrency": min(
             4 * max(plan.config.max_parked_calls, plan.config.max_calls_per_process, 200_000), 1 << 30
         ),

@@ -1,10 +1,11 @@
-"""Keep this process's attachments: one client per ensemble, with the gateway of this process's node.
+"""Connect this process to ensembles. An attachment is the client for one ensemble, and the gateway of this node.
 
-Attachments are tied to Ray's worker id, which is new after every ``ray.init``: an attachment never outlives the
-connection to the cluster that it was made on.
+An attachment is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
+an attachment never outlives the connection to its cluster.
 
-A forked child has lost its threads and Ray, and any question to GCS would hang there. So it makes attachments with new
-sessions from what its parent knew: direct calls work, ``.remote()`` is refused.
+A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
+child makes new attachments, with new sessions, from the addresses that its parent knew. Direct calls work in the child,
+and ``.remote()`` is refused.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import ray
+from typing_extensions import override
 
 from concoord_ray.client import calls
 from concoord_ray.client.client import Client
@@ -49,7 +51,7 @@ class Attachment:
     ) -> None:
         """``inherited`` is the parent's directory in a forked child."""
         self.plan = plan
-        #: Whether the connection to Ray that it was made on still stands.
+        #: Returns whether the connection to Ray on which this attachment was made is still open.
         self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = inherited is not None
@@ -77,7 +79,7 @@ class Attachment:
             self._start_gateway()
 
     def is_usable(self) -> bool:
-        """Return whether calls can be made over it."""
+        """Return whether this attachment can still carry calls."""
         return not self.client.is_closed and self._is_connected()
 
     def check_has_ray(self) -> None:
@@ -90,7 +92,7 @@ class Attachment:
 
     @functools.cached_property
     def own_refs(self) -> OwnRefs | None:
-        """The source of the refs that this process resolves itself, if it can."""
+        """The factory of ObjectRefs that this process resolves itself; None if Ray does not allow that."""
         return own_refs()
 
     def gateway(self) -> Any:
@@ -132,21 +134,22 @@ class Attachment:
 
 
 class _OwnDiscovery(RayDiscovery):
-    """Discovery that asks Ray only while the connection is the same. Later questions would start a new Ray."""
+    """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
 
     def __init__(self, boot: Boot, worker_id: bytes) -> None:
         super().__init__(boot)
         self._worker_id = worker_id
 
+    @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        """See ``Discovery``."""
-        is_ending = not threading.main_thread().is_alive()  # Then the executor takes no more work.
+        is_ending = not threading.main_thread().is_alive()  # Then asyncio's thread pool takes no more work.
         return await super().registries() if ray_worker_id() == self._worker_id and not is_ending else {}
 
 
 _attachments: dict[str, Attachment] = {}
-#: In a forked child: what its parent was attached to. The parent's attachments are kept so that they are not finalized.
+#: In a forked child: the plan, directory and node id of each of the parent's attachments.
 _inherited: dict[str, tuple[Plan, Directory, str]] = {}
+#: In a forked child: the parent's attachments, referenced here so that they are never finalized.
 _parents: list[Attachment] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
 _lock = threading.RLock()
@@ -161,7 +164,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
     """Return the attachment to the ensemble called ``name``, made if needed; None if there is no such ensemble.
 
     A known attachment to this ``ensemble`` and ``run_id`` is returned without asking GCS. Otherwise the result is for
-    whatever holds the name now.
+    the ensemble that has the name now.
     """
     known = _attachments.get(name)
     if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, run_id):
@@ -176,8 +179,8 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
             return known
         plan, directory, node_id = _inherited.get(name, (None, None, ""))
         if plan is None and not _parents:
-            held = records.find_holder(name)
-            plan = None if held.is_ending else held.plan
+            record = records.find_record(name)
+            plan = None if record.is_ending else record.plan
         if plan is None:
             return None
         if known is not None and is_usable and plan.run_id == known.plan.run_id:
@@ -200,14 +203,14 @@ def _is_meant(plan: Plan, ensemble: str | None, run_id: str | None) -> bool:
 
 
 def _is_current(plan: Plan, worker_id: bytes) -> bool:
-    """Return whether this run of the ensemble still holds its name. True also when GCS cannot be asked."""
+    """Return whether the plan's run is still active. Also return True if the GCS cannot be asked."""
     if ray_worker_id() != worker_id or not threading.main_thread().is_alive():
         return True
-    return records.is_held_by(plan)
+    return records.is_active(plan)
 
 
 def _program() -> str:
-    """Return what ``concoord ps`` shows before the pid: the class of an actor, or else the name of the script."""
+    """Return the text that ``concoord ps`` shows before the pid: the actor's class, or else the script's name."""
     name = actor_class() if is_worker() else Path(sys.argv[0] if sys.argv else "").name
     return "" if name.startswith("-") or not name else f"{name}, "
 
@@ -225,7 +228,7 @@ def attachment_to(name: str, ensemble: str | None = None, run_id: str | None = N
     if found is None:
         if not ray.is_initialized():
             raise ConfigurationError("Ray is not initialized here: call ray.init() or concoord.init() first.")
-        if records.find_holder(name).is_ending:
+        if records.find_record(name).is_ending:
             raise ConfigurationError(
                 f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
             )
@@ -278,7 +281,7 @@ def _forget_in_child() -> None:
 
 
 def name_callers() -> None:
-    """Name the callers in this process after their Ray tasks, if it runs any: a driver never does."""
+    """In a Ray worker, identify each caller by its Ray task. A driver runs no tasks, so nothing changes there."""
     if is_worker():
         calls.name_callers_by(TASKS)
 

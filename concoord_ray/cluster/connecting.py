@@ -22,7 +22,7 @@ def connect(address: str) -> None:
 
     Raises ConfigurationError if there is none, or if it refuses this process.
     """
-    logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's advice is not about this command.
+    logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     found = find_cluster(address)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:

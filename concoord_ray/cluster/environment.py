@@ -1,10 +1,10 @@
 """Give the members the cluster's environment, or the ensemble's ``runtime_env``, and never that of the calling job.
 
 A Ray actor inherits the ``runtime_env`` of its creator, and no option removes an inherited variable. So a job that has
-one creates no member. It runs a short driver of its own (``launch``), which creates the reconciler; and the reconciler
-creates all others.
+a ``runtime_env`` creates no member itself. It starts a short-lived driver (``launch``), which creates the reconciler,
+and the reconciler creates the members.
 
-If the cluster does not have this package, the members get as little of the job's environment as lets them import it.
+If this package is not installed on the cluster, the members get just enough of the job's environment to import it.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from concoord_ray.pickling.versions import goes_by_value
 _PACKAGE = Path(__file__).parents[1]
 #: The fields of a ``runtime_env`` that install libraries.
 _INSTALLERS = ("pip", "uv", "conda", "py_executable", "image_uri", "container")
-#: The variables by which Ray would make a new driver a part of this job.
-_OF_THE_JOB = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
+#: The environment variables that would make a new driver join this job.
+_JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
 _LEAST_LAUNCH_S = 10.0
@@ -80,7 +80,7 @@ def _ask(plan: Plan, method: str, argument: Any) -> Any:
 
 
 def _run_launcher(plan: Plan, timeout_s: float) -> None:
-    variables = {name: value for name, value in os.environ.items() if name not in _OF_THE_JOB}
+    variables = {name: value for name, value in os.environ.items() if name not in _JOB_VARIABLES}
     variables |= {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
     orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_choices(plan))))
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
@@ -112,7 +112,7 @@ def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
 
 
 def launch() -> None:
-    """As a driver of its own: start the reconciler in the first environment that can import this package."""
+    """Start the reconciler in the first environment that can import this package. This runs as a separate driver."""
     plan, address, choices = msgspec.msgpack.decode(
         sys.stdin.buffer.read(), type=tuple[Plan, str, list[dict[str, Any]]]
     )

@@ -1,7 +1,7 @@
-"""Start, resize, drain and stop the members of an ensemble, and tell their state.
+"""Start, resize, drain and stop the members of an ensemble, and report their status.
 
-Once an ensemble runs, only its reconciler starts and stops members. A resize or a drain is a request in Ray's GCS,
-followed by a wait; it goes on if the process that asked for it dies.
+Once an ensemble has started, only its reconciler starts and stops members. A resize or a drain records a request in
+Ray's GCS, and then waits for the reconciler. So it continues even if the process that asked for it dies.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from concoord_ray.roles.directory import MemberReport, gateway_index
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.1
-#: The shortest start of a node's id that names it.
+#: The shortest prefix of a node's id that is accepted as a name for the node.
 _LEAST_ID = 4
 #: How long a start waits for room on a node, before it tries another.
 _ROOM_TIMEOUT_S = 10.0
-#: Timeout of a shutdown for the gateways, which first tell all waiting callers.
+#: How long a shutdown waits for the gateways to tell all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
 
 
@@ -63,7 +63,7 @@ def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
 
 
 def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
-    """Give a node to every member that has none, or one that is ``full``; start the missing actors."""
+    """Choose a node for each member that has none, or that waits on a ``full`` node. Start missing actors."""
     old, nodes = records.find_layout(plan), actors.find_nodes(full)
     waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
@@ -82,8 +82,8 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
     With a ``seed``, a snapshot, the log begins where the snapshot ends. Only the process that has the seed builds a
     recovered ensemble; others wait for the view, since without the state they would begin an empty ensemble.
 
-    Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. Then nothing
-    that was started here is left, unless other processes may go on with it.
+    Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
+    started here are then removed, unless the run is still active, so that another process can finish the start.
     """
     run = records.find_run(plan)
     if run is None or run.phase is Phase.ENDING:
@@ -95,7 +95,7 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
             _build(plan, until_s, seed)
         environment.reconciler_of(plan, until_s)
     except BaseException:
-        if not records.is_held_by(plan):  # The process that stopped it may have missed what was started since.
+        if not records.is_active(plan):  # The process that stopped the run may have missed our newest actors.
             destroy(plan)
         raise
     if not records.mark_running(plan):
@@ -131,7 +131,7 @@ def _build(plan: Plan, until_s: float, seed: bytes) -> None:
 def _await_recovery(plan: Plan, until_s: float) -> None:
     """Wait until the process that recovers the ensemble has decided its first view."""
     while records.find_view(plan) is None:
-        if not records.is_held_by(plan):
+        if not records.is_active(plan):
             return
         if time.monotonic() > until_s:
             state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
@@ -148,8 +148,8 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     """Kill every actor, then remove the groups: in the other order Ray would restart the actors for ever.
 
     Waiting callers are told first. The gateways go last, after the processes that call through them have learned that
-    the ensemble is gone; a later call would end with Ray's own error. ``following`` takes the name next. Safe to repeat
-    at any time: only this run of the ensemble is touched.
+    the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
+    name. Safe to repeat at any time: only this run of the ensemble is touched.
     """
     records.mark_ending(plan)
     actors.kill(plan.reconciler_name)
@@ -168,22 +168,23 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
 
 
 def _sweep(name: str) -> None:
-    """Stop what is left of ended runs: a slow process may have started it after everything was stopped.
+    """Stop the actors and groups of earlier runs. A slow process may have started one after its run was stopped.
 
-    A run has actors only after it has come to hold the name, and it never holds the name again. So whatever was listed
-    before reading who holds the name, and is not of that run, belongs to nobody.
+    A run gets actors only after it has become the current run, and an ended run never becomes current again. Actors and
+    groups are listed here before the record is read. So each listed one that does not belong to the current run belongs
+    to an ended run.
     """
     found, groups = actors.all_names(name), actors.group_names(name)
-    held = records.find_plan(name)
+    current = records.find_plan(name)
     for actor_name in found:
-        if held is None or not held.has_actor(actor_name):
+        if current is None or not current.has_actor(actor_name):
             actors.kill(actor_name)
-    for group in actors.existing(g for g in groups if held is None or not held.has_group(g)):
+    for group in actors.existing(g for g in groups if current is None or not current.has_group(g)):
         ray.util.remove_placement_group(group)
 
 
 def _announce_shutdown(plan: Plan) -> list[Any]:
-    """Have the gateways tell waiting callers that the ensemble is gone; return those gateways that did it in time.
+    """Have the gateways tell waiting callers that the ensemble is gone. Return the gateways that did so in time.
 
     Gateways of lost nodes are not waited for.
     """
@@ -230,7 +231,7 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
         missing = [key for key in members if key not in reports]
         if not missing:
             return reports
-        if not records.is_held_by(plan):
+        if not records.is_active(plan):
             raise _stopped(plan)
         names = ", ".join(f"{role} {index}" for role, index in missing)
         if all(key in faults for key in missing):
@@ -270,7 +271,7 @@ def await_answer(client: Client, timeout_s: float) -> None:
 def resize(
     plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """See ``Ensemble.resize``. New members are placed on ``node``, if that has room for them."""
+    """Carry out ``Ensemble.resize``. New members are placed on ``node``, if that has room for them."""
     until_s = time.monotonic() + timeout_s
     for number in (replicas, acceptors):
         if number is not None and (type(number) is not int or not 1 <= number <= MAX_MEMBERS):
@@ -280,7 +281,7 @@ def resize(
     attachment = attachment_to(plan.name, plan.ensemble)
     if attachment.plan.ensemble != plan.ensemble:
         raise _shut_down(plan)
-    plan = attachment.plan  # A later run may hold the name: start members of that one.
+    plan = attachment.plan  # The ensemble may have been restarted: resize its current run.
     size = _layout_to_resize(plan).size
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
@@ -304,7 +305,7 @@ def resize(
 
 def _layout_to_resize(plan: Plan) -> Layout:
     layout = records.find_layout(plan)
-    if not records.is_held_by(plan):
+    if not records.is_active(plan):
         raise _shut_down(plan)
     return layout
 
@@ -351,7 +352,7 @@ def drain(node_id: str, timeout_s: float) -> None:
         records.mark_drained(gone, is_drained=False)
     records.mark_drained(node_id, is_drained=True)
     for plan in filter(None, map(records.find_plan, records.plan_names())):
-        while records.is_held_by(plan) and (why := _why_needed(plan, node_id)):
+        while records.is_active(plan) and (why := _why_needed(plan, node_id)):
             if time.monotonic() > until_s:
                 raise CallTimeout(
                     f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
@@ -369,7 +370,7 @@ def _why_needed(plan: Plan, node_id: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """The state of one member. If it does not answer, all but role and index comes from the view, or is None."""
+    """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None."""
 
     role: str
     #: It grows by 100 with each move to another node: replica 102 has replaced replica 2.
@@ -387,9 +388,9 @@ class MemberStatus:
     is_leader: bool = False
     #: Replicas: the "object.method" that has been executing for longer than a second, if any.
     executing: str | None = None
-    #: The member's fault, if known. If it is not alive, usually its disk. A replica that is alive either cannot execute
-    #: a slot; or an object holds something that cannot be in a snapshot, so that a lost replica may not come back. The
-    #: text names the object.
+    #: The member's fault, if known. For a member that is not alive, this is usually a disk error. A live replica has a
+    #: fault if it cannot execute a slot, or if an object holds something that cannot be saved in a snapshot. In the
+    #: second case a lost replica may not come back, and the text names the object.
     fault: str | None = None
 
 
@@ -415,7 +416,7 @@ class EnsembleStatus:
     tolerates_node_failures: int = 0
     #: The same for values of the label ``failure_domain``, such as zones; None without that setting.
     tolerates_domain_failures: int | None = None
-    #: What keeps the ensemble from being at full strength, and as well spread as the cluster allows.
+    #: The reasons why the ensemble is not at full strength, or not as well spread as the cluster allows.
     warnings: tuple[str, ...] = ()
 
     @property

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ray.util.metrics import Counter, Gauge, Histogram
+from typing_extensions import override
 
 from concoord_ray.cluster import records
 from concoord_ray.cluster.records import LoggedEvent, Plan
@@ -21,9 +22,9 @@ from concoord_ray.roles.metrics import Meter, Metric, event_logger
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-#: Ray's histograms take values one by one. Of more than this many in one export, they get a random sample.
+#: Ray's histograms take values one by one. If an export has more values than this, they get a random sample.
 _SAMPLE_SIZE = 32
-#: Ray refuses to add 0 to a counter. This makes the series appear, and vanishes in the first real addition.
+#: Ray refuses to add 0 to a counter. Adding this instead creates the series, and is lost in rounding later.
 _ALMOST_ZERO = sys.float_info.min
 _MAX_UNSAVED_EVENTS = 1000
 _MAX_EVENT_CHARACTERS = 300
@@ -47,7 +48,7 @@ class Exporter:
             logger.exception("%s exports no more metrics", self._labels["member"])
 
     def export(self, meter: Meter) -> None:
-        """Record what a meter has, and empty it."""
+        """Pass a meter's measurements to Ray, and empty the meter."""
         for key, value in meter.gauges.items():
             self._find(Gauge, *key).set(value)
         for key, count in meter.counts.items():
@@ -86,8 +87,8 @@ class EventRecorder(logging.Handler):
         event_logger.addHandler(self)
         threading.Thread(target=self._run, name="concoord-events", daemon=True).start()
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
-        """See ``logging.Handler``."""
         kind, text = vars(record)["event"]
         text = text[:_MAX_EVENT_CHARACTERS].encode(errors="backslashreplace").decode()
         self._unsaved.append(LoggedEvent(record.created, kind.value, text))

@@ -2,12 +2,13 @@
 
 An ensemble has a **position** for each acceptor or replica. Acceptor, replica and registry of a position have the same
 index and share a node. They **move** in three steps: successors with a higher index start on the other node; the leader
-takes these into the view once they have caught up (``paxos.membership``); the old members are stopped when no replica
-needs them. So a move adds before it removes, and whoever continues it needs to know nothing but the ``Layout``.
+takes the successors into the view once they have caught up (``paxos.membership``); the old members are stopped when no
+replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
 
 Invariants:
 
-- Members that may be needed are stopped only to bring them to their data, when there is no leader without these.
+- Members that may be needed are stopped for one reason only: there can be no leader without their data, which are on
+  another node. They are then restarted on that node.
 - A move that no drain or failure forces begins only at full strength, one at a time, and never lowers the number of
   nodes or failure domains that may be lost.
 - Such a move lowers the ``_cost`` of its position. Costs count pairs of members, so their sum falls too: while the
@@ -64,7 +65,7 @@ def matches(value: str | None, term: str) -> bool:
 
 
 class PendingResize(msgspec.Struct, frozen=True):
-    """A resize that the log does not have yet. None keeps a number."""
+    """A resize that is not in the log yet. None leaves that number unchanged."""
 
     acceptors: int | None = None
     replicas: int | None = None
@@ -73,14 +74,14 @@ class PendingResize(msgspec.Struct, frozen=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """The members that have actors. It names every member that a view may name."""
+    """The members that have actors, and their nodes. It includes every member that a view may name."""
 
     size: Size
     #: The node of each index, empty while it has none. A position that is moving has several indices.
     nodes: dict[int, str]
-    #: The size that the log has; None if it is not known, after a start from disks.
+    #: The size that was last set in the log. It is None after a start from disks, when that size is not known yet.
     wanted: Size | None = None
-    #: The slot in which the log got that size, until the size is reached.
+    #: The slot of the command that set ``wanted``; None once that size is reached.
     resized_slot: int | None = None
     request: PendingResize | None = None
 
@@ -169,7 +170,7 @@ class Observed:
 
     @cached_property
     def view(self) -> View:
-        """The newest view that a replica has entered; one without members if none says."""
+        """The newest view that a replica has entered; an empty view if no replica reports one."""
         views = [report.view for report in self.replicas.values() if report.view is not None]
         return max(views, key=lambda view: view.epoch, default=View(-1, (), ()))
 
@@ -203,7 +204,7 @@ class Observed:
         return node is not None and not node.fits(self.config)
 
     def tolerance(self, *, after_drains: bool = False) -> Tolerance:
-        """Return what may be lost of the members that serve."""
+        """Return how many nodes and domains may be lost, counting only the members that serve."""
         members = [
             (role, node)
             for role, index in self.layout.members(self.config)
@@ -242,7 +243,11 @@ def next_step(seen: Observed) -> Step | None:
 
 
 def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], config: Config) -> tuple[int, ...]:
-    """Return how bad a node is for a position, the worst first: with whom it would fail, then what kind it is."""
+    """Return how bad a node is for a position, as a tuple whose most important element is first.
+
+    The tuple counts the other members that would fail together with this position. Its last elements say whether the
+    node is a spot instance, and whether it has GPUs.
+    """
     position = position_of(index)
     others = {position_of(i): nodes[layout.nodes[i]] for i in layout.newest if layout.nodes[i] in nodes}
     others.pop(position, None)
@@ -272,7 +277,7 @@ def placed(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred:
 
 
 def planned_tolerance(layout: Layout, nodes: Mapping[str, Node], config: Config) -> Tolerance:
-    """Return what may be lost once all moves of a layout are complete."""
+    """Return how many nodes and domains may be lost once all moves of a layout are complete."""
     indices = [index for index in layout.newest if layout.nodes[index] in nodes]
     members = [(role, nodes[layout.nodes[index]]) for index in indices for role in layout.roles(index, config)]
     return _tolerance(members, layout.size.acceptors // 2 + 1, config)
@@ -373,7 +378,10 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
 
 
 def _hand_over(seen: Observed, leader: int) -> HandOver | None:
-    """Take the leadership from a replica that will leave. Without another, its successor gets it with the next view."""
+    """Move the leadership away from a replica that will leave.
+
+    If no other replica can take over, the leader's successor becomes the leader in the next view.
+    """
     staying = [index for index in seen.layout.newest if not seen.must_leave(index) and seen.serves(Role.REPLICA, index)]
     if not staying or (leader in seen.layout.newest and not seen.must_leave(leader)):
         return None
@@ -389,7 +397,7 @@ def _spread(seen: Observed) -> NewLayout | None:
 
 
 def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
-    """Return the index and node of the move that gains most; of equal ones, not the leader's."""
+    """Return the index and node of the move that gains most. Among equal moves, prefer one that spares the leader."""
     nodes, config, moves = seen.nodes, seen.config, []
     now = planned_tolerance(layout, nodes, config)
     for index in layout.newest:
@@ -407,11 +415,11 @@ def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
     return max(moves)[-2:] if moves else None
 
 
-# What operators are told.
+# Texts for operators.
 
 
 def warnings_of(seen: Observed) -> Iterator[str]:
-    """Yield what keeps an ensemble from being at full strength, and as well spread as the cluster allows."""
+    """Yield each reason why an ensemble is not at full strength, or not as well spread as the cluster allows."""
     layout, without_node = seen.layout, stranded(seen)
     if layout.is_resizing:
         yield "a resize is in progress."

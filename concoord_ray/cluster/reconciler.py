@@ -4,7 +4,7 @@ The loop runs in a detached actor, one for each ensemble; calls never depend on 
 compare-and-set, before any actor is started or stopped for it. So the loop may die at any point: the next one reads the
 record and goes on. It forgets only for how long members have been silent.
 
-Only this loop puts sizes into the log. Otherwise a resize could take members back while they are being stopped.
+Only this loop puts sizes into the log. Otherwise a resize could add members to the view while they are being stopped.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Failures:
         self._failed: dict[str, tuple[float, float]] = {}
 
     def update(self, silent: set[tuple[int, str]], now_s: float) -> set[int]:
-        """Take index and node of the members that do not answer now; return the indices that have not for long."""
+        """Note the index and node of each member that is silent now. Return the indices that have long been silent."""
         self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
         failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
         self._failed = {node: (at_s, for_s) for node, (at_s, for_s) in self._failed.items() if now_s < at_s + 4 * for_s}
@@ -83,7 +83,7 @@ def _measure(seen: Observed) -> Meter:
 
 
 class Reconciler:
-    """The loop of one run of an ensemble."""
+    """The control loop of one ensemble, from its start to its stop."""
 
     def __init__(self, plan: Plan) -> None:
         #: Set to begin the next round at once.
@@ -199,7 +199,7 @@ class Reconciler:
 
 
 class ReconcilerActor:
-    """The Ray actor around ``Reconciler``. It has the members' environment, and passes that on."""
+    """The Ray actor around ``Reconciler``. It has the members' environment, and the actors it creates inherit that."""
 
     def __init__(self, boot: bytes) -> None:
         self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
@@ -213,11 +213,11 @@ class ReconcilerActor:
         self._reconciler.woken.set()
 
     def start_gateway(self, node_id: str) -> Any:
-        """See ``actors.gateway_on``."""
+        """Return a node's gateway. If there is none, start it in the members' environment."""
         return actors.gateway_on(self._plan, node_id)
 
     def versions_of(self, modules: list[str]) -> Any:
-        """See ``versions_of``."""
+        """Return the version of each of these modules in the members' environment."""
         return versions_of(modules)
 
 

@@ -1,20 +1,23 @@
-"""Keep one record per ensemble in Ray's GCS: which run holds the name, and how that run began.
+"""Store one record for each ensemble name in Ray's GCS: which ensemble has the name, and where its members are.
 
-A **run** lasts from one start of an ensemble to its end; an ensemble with storage may have many. Each run has a new
-token, which is in its record and in the names of its actors. So a late process, which still stops or starts an old run,
-touches only that run.
+A **run** is the time from one start of an ensemble to its stop. For example, an ensemble with storage that is shut down
+and started again from its disks has had two runs. Each run has a random ``run_id``, which is in the record and in the
+names of the run's actors. So a slow process that is still starting or stopping an earlier run cannot touch a later one.
+The **current** run of a name is the one in the record.
 
-The record is a register with compare-and-set, built on GCS's put-if-absent: a sequence of numbered values, of which the
-last is valid. A change puts the next number, if nobody has, and then deletes the older values. Numbers are not reused,
-so a change that was decided on an older value fails. The phase changes only in this way::
+The record is a register with compare-and-set, built on the GCS's put-if-absent. It is a sequence of numbered values,
+and only the last value is valid. A change puts a value under the next number, unless that number is taken, and then
+deletes the older values. Numbers are never reused, so a change that was based on an outdated value fails. The phase of
+a run changes only in this way::
 
-    nothing ──▶ STARTING ──▶ RUNNING ──▶ ENDING ──▶ nothing, or the STARTING of what takes its place
+    nothing ──▶ STARTING ──▶ RUNNING ──▶ ENDING ──▶ nothing, or STARTING of the run that replaces it
                     └──────── given up ────▲
 
-So either those who give a start up win, or those who finish it; no other ensemble can take the name between an ensemble
-and the one recovered from it; and every name keeps a last value, which says "nothing".
+So if one process gives up a start while another finishes it, exactly one of them succeeds. A recovered ensemble takes
+the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
+deleted: its last value says "nothing".
 
-Every call here is synchronous and asks GCS: never make one on a role's event loop.
+Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
 
 from __future__ import annotations
@@ -40,12 +43,12 @@ _EVENTS_PER_KIND = 8
 
 
 def new_run_id() -> str:
-    """Return a token that no run has had."""
+    """Return a random id for a new run."""
     return secrets.token_hex(_TOKEN_BYTES)
 
 
 class Rescued(msgspec.Struct, frozen=True):
-    """A file on one machine with a state that may exist nowhere else."""
+    """The location of a snapshot file that may be the only copy of an ensemble's state."""
 
     host: str
     path: str
@@ -55,7 +58,7 @@ class Rescued(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The decisions about a run before its first actor starts."""
+    """The identity and settings of a run. They are fixed before its first actor starts."""
 
     name: str
     ensemble: str
@@ -65,20 +68,20 @@ class Plan(msgspec.Struct, frozen=True):
     #: tokens.
     generation: int = 0
     run_id: str = msgspec.field(default_factory=new_run_id)
-    #: The file that has the run's state while nothing else does: during a recovery, or when stopped for one.
+    #: The file with the only copy of the state. It is set during a recovery, and while the run is stopped for one.
     rescued: Rescued | None = None
-    #: The ensembles with data on the disks that a recovery has replaced by this one.
+    #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
     replaced: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, boot: Boot) -> Plan:
-        """Return the plan that a member was started by."""
+        """Return the plan from which a member's ``Boot`` was made."""
         return cls(
             boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id, None, boot.replaced
         )
 
     def boot(self, role: Role, index: int) -> Boot:
-        """Return what a member's process is started with."""
+        """Return the arguments with which a member's process is started."""
         return Boot(
             self.name,
             self.ensemble,
@@ -132,21 +135,21 @@ class LoggedEvent(msgspec.Struct, frozen=True, order=True):
 
 
 class Run(msgspec.Struct, frozen=True):
-    """The record of a run."""
+    """Everything that the GCS stores about a run."""
 
     plan: Plan
     phase: Phase = Phase.STARTING
     #: The members that have actors, and their nodes; None until they are first placed.
     layout: Layout | None = None
-    #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. A run that a recovery
-    #: begins has no state before that, so only the process that has the state may decide it.
+    #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. In a recovery the
+    #: replicas have no state before that, so only the process that has the snapshot may decide this view.
     view: View | None = None
     #: The latest events, newest first.
     events: tuple[LoggedEvent, ...] = ()
 
 
 class NameRecord(NamedTuple):
-    """The run that holds a name, as read at one moment."""
+    """The record of an ensemble name, as read at one moment. ``run`` is None if no ensemble has the name."""
 
     name: str
     #: The number of the value that was read; the next change puts the next number.
@@ -169,8 +172,8 @@ class NameRecord(NamedTuple):
         return self.phase is Phase.ENDING
 
 
-def find_holder(name: str) -> NameRecord:
-    """Return which run holds the name now."""
+def find_record(name: str) -> NameRecord:
+    """Read the record of an ensemble name."""
     while True:
         number = max(_numbers(name), default=0)
         if number == 0:
@@ -180,55 +183,57 @@ def find_holder(name: str) -> NameRecord:
             return NameRecord(name, number, msgspec.msgpack.decode(found, type=Run | None))
 
 
-def _change(held: NameRecord, run: Run | None) -> bool:
-    """Put the next value of a name's record; return False if ``held`` is out of date."""
-    number = held.number + 1
+def _change(record: NameRecord, run: Run | None) -> bool:
+    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
+    number = record.number + 1
     encoded = msgspec.msgpack.encode(run)
-    key = _key(held.name, number)
+    key = _key(record.name, number)
     existed = records().put(key, encoded, overwrite=False)
     # Ray repeats a put whose answer was lost, and then finds its own value.
     if existed and records().get(key) != encoded:
         return False
-    numbers = _numbers(held.name)
+    numbers = _numbers(record.name)
     last = max(numbers, default=0)
     for passed in numbers:
         if passed < last:
-            records().delete(_key(held.name, passed))
-    return last == number  # Otherwise a later value has replaced this one, or had already.
+            records().delete(_key(record.name, passed))
+    return last == number  # Otherwise a later value exists: ours was replaced, or came too late.
 
 
 def find_plan(name: str) -> Plan | None:
-    """Return the plan of the run that holds the name, also while it starts or ends."""
-    return find_holder(name).plan
+    """Return the plan of the name's current run, even if that run is starting or ending."""
+    return find_record(name).plan
 
 
 def find_run(plan: Plan) -> Run | None:
-    """Return the record of this run, None if it does not hold its name."""
-    run = find_holder(plan.name).run
+    """Return what is stored about the plan's run, None if that is not the current run."""
+    run = find_record(plan.name).run
     return run if run is not None and run.plan.run_id == plan.run_id else None
 
 
-def propose(run: Run, held: NameRecord) -> bool:
-    """Begin a run; return False if another run holds the name, or ``held`` is out of date.
+def propose(run: Run, record: NameRecord) -> bool:
+    """Make ``run`` the current run of a free name, and return whether that succeeded.
 
-    True also if this run holds the name although the put seemed to fail: others may have advanced it since.
+    It fails if the name has a run already, or if ``record`` is out of date. A put can succeed and still look like a
+    failure, because another process has at once stored a later value for the same run. So after a failure the record is
+    read again.
     """
-    return held.run is None and (_change(held, run) or find_run(run.plan) is not None)
+    return record.run is None and (_change(record, run) or find_run(run.plan) is not None)
 
 
 def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
-    """Change the record of this run; return what it is then, None if the run does not hold its name any more."""
+    """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run."""
     while True:
-        held = find_holder(plan.name)
-        if held.run is None or held.run.plan.run_id != plan.run_id:
+        record = find_record(plan.name)
+        if record.run is None or record.run.plan.run_id != plan.run_id:
             return None
-        run = change(held.run)
-        if run == held.run or _change(held, run):
+        run = change(record.run)
+        if run == record.run or _change(record, run):
             return run
 
 
 def _advance(plan: Plan, after: Phase, to: Phase) -> bool:
-    """Move this run from one phase to the next; return whether it is there, whichever process moved it."""
+    """Move the run from phase ``after`` to ``to``. Return whether it is in ``to`` now, whichever process moved it."""
     run = _update(plan, lambda run: msgspec.structs.replace(run, plan=plan, phase=to) if run.phase is after else run)
     return run is not None and run.phase is to
 
@@ -239,7 +244,7 @@ def mark_running(plan: Plan) -> bool:
 
 
 def give_up(plan: Plan) -> bool:
-    """Mark a run that will not be started as ending. Return False if it was too late: it runs, or is gone."""
+    """Abandon a start by marking the run as ending. Return False if the run has started already, or is gone."""
     return _advance(plan, Phase.STARTING, Phase.ENDING)
 
 
@@ -258,14 +263,14 @@ def is_running(plan: Plan) -> bool:
     return run is not None and run.phase is Phase.RUNNING
 
 
-def is_held_by(plan: Plan) -> bool:
-    """Return whether this run holds its name, and is not being stopped."""
+def is_active(plan: Plan) -> bool:
+    """Return whether the plan's run is the current one, and is either starting or running."""
     run = find_run(plan)
     return run is not None and run.phase is not Phase.ENDING
 
 
 def erase(plan: Plan, following: Plan | None = None) -> None:
-    """Erase the record of a stopped run; ``following`` takes the name, unless another process was faster."""
+    """Remove a stopped run from the record, and begin ``following`` if given. Do nothing if it is removed already."""
     _update(plan, lambda _: None if following is None else Run(following))
 
 
@@ -276,7 +281,7 @@ def find_view(plan: Plan) -> View | None:
 
 
 def find_valid_view(plan: Plan) -> View | None:
-    """Return the view of epoch 0 for members that take part in it; None also if the run is ending or over."""
+    """Return the view of epoch 0 for a member to join. Return None if it is undecided, or the run is ending or over."""
     run = find_run(plan)
     return None if run is None or run.phase is Phase.ENDING else run.view
 
@@ -323,7 +328,7 @@ def find_job_default(job_id: str) -> str | None:
 
 
 def set_job_default(job_id: str, name: str) -> None:
-    """Set what ``find_job_default`` returns."""
+    """Record the name of a job's default ensemble. An empty name means that it has none any more."""
     records().put(f"default:{job_id}", name.encode(), overwrite=True)
 
 
@@ -341,8 +346,8 @@ def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
 
 
 def find_events(name: str) -> tuple[LoggedEvent, ...]:
-    """Return the latest events of the run that holds a name, newest first."""
-    run = find_holder(name).run
+    """Return the latest events of the name's current run, newest first."""
+    run = find_record(name).run
     return () if run is None else run.events
 
 

@@ -1,6 +1,6 @@
 """Read an ensemble's settings from arguments and from the environment, and compare them with an existing ensemble.
 
-Each field of ``Config`` has a variable: ``CONCOORD_`` and its name in capitals. Arguments come before variables.
+Each field of ``Config`` has a variable: ``CONCOORD_`` and its name in capitals. An argument overrides its variable.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from concoord_ray.net.handshake import Address
 
 _DEFAULTS = Config()
 #: Settings that may change when an ensemble starts from its data: the log's execution does not depend on them.
-_OF_A_RUN = ("placement", "label_selector", "failure_domain", "runtime_env", "registries", "log_to", "log_level")
+_CHANGEABLE = ("placement", "label_selector", "failure_domain", "runtime_env", "registries", "log_to", "log_level")
 _WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
 _TERM = re.compile(rf"|!?(?:{_WORD}|in\({_WORD}(?:, ?{_WORD})*\))")
@@ -35,7 +35,7 @@ def variable_of(name: str) -> str:
 
 
 def with_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the checked settings of the arguments that are not None, and of the variables for all others."""
+    """Return the checked settings. A setting whose argument is missing or None is read from its variable, if set."""
     _check_names(arguments)
     given = {name: _checked(name, value) for name, value in arguments.items() if value is not None}
     for name in Config.__struct_fields__:
@@ -77,7 +77,7 @@ def _check_names(settings: Mapping[str, Any]) -> None:
 
 
 def _checked(name: str, value: Any) -> Any:
-    """Return a setting as ``Config`` has it."""
+    """Check a setting, and return it in the form that ``Config`` stores."""
     kind = type(getattr(_DEFAULTS, name))
     if name == "storage":
         return _directory(value)
@@ -126,7 +126,7 @@ def _directory(storage: Any) -> str:
 
 
 def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
-    """Raise ConfigurationError if settings contradict an ensemble. A size may be its first or its present one."""
+    """Raise ConfigurationError if settings contradict an ensemble. The original size is accepted after a resize."""
     name, differences = run.plan.name, []
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
@@ -144,11 +144,11 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
 
 
 def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
-    """Return a run found on disks, with the given settings. Raises ConfigurationError if they cannot change."""
-    config = replace(run.plan.config, **{name: value for name, value in given.items() if name in _OF_A_RUN})
+    """Apply settings to a run that was found on disks. Raises ConfigurationError for a setting that cannot change."""
+    config = replace(run.plan.config, **{name: value for name, value in given.items() if name in _CHANGEABLE})
     layout = run.layout and run.layout.sized(run.layout.size, config)
     run = replace(run, plan=replace(run.plan, config=config), layout=layout)
-    # Its size is in its log, which nobody can read yet.
+    # The size is not compared: it is in the log, which nobody can read yet.
     check_agreement(run, {name: value for name, value in given.items() if name not in ("acceptors", "replicas")})
     return run
 

@@ -64,7 +64,7 @@ class _EpochState:
 
 
 class Acceptor:
-    """One acceptor, stepped by ``receive``. Its role persists and sends what gathers in ``outputs``."""
+    """One acceptor, stepped by ``receive``. Its role persists and sends what it appends to ``outputs``."""
 
     def __init__(self, me: Member, *, page_bytes: int) -> None:
         self.me = me
@@ -137,7 +137,7 @@ class Acceptor:
         if state is None:  # Dropped, or not joined: only a p1a carries the view. The leader repeats it until we answer.
             self._refuse_if_dropped(source, epoch)
             return
-        # A slot that is truncated was applied by all. A repeated one is written once, and answered each time.
+        # Every replica has applied a truncated slot. A repeated p2a is written once, and answered each time.
         if ballot >= state.promised and slot >= self.truncated_below:
             held = state.accepted.get(slot)
             if held is None or held.ballot != ballot:

@@ -129,7 +129,7 @@ _LATELY_STEPS = 3
 
 
 class Standing(Enum):
-    """A replica's part in the election."""
+    """A replica's state in the election."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -146,7 +146,7 @@ class _Probe(NamedTuple):
 
 
 class LeaderElection:
-    """Tracks the leader, and makes this replica a candidate. The owner sends what is needed for it."""
+    """Tracks the leader, and makes this replica a candidate. ``Replica`` sends the messages for that."""
 
     def __init__(self, me: Member, config: Config, *, rng: random.Random, now_s: float) -> None:
         self.standing = Standing.FOLLOWER
@@ -209,8 +209,8 @@ class LeaderElection:
     def probed(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
         """Note that a client hears no leader, and return whether to take over.
 
-        One probe is not enough, since the leader may be new. A replica that has not executed what it had at the first
-        one would be a worse leader for all other clients.
+        One probe is not enough, since the leader may be new. This replica must also have executed the slots that it
+        knew at the first probe. Otherwise it would be a worse leader for all other clients.
         """
         if self.standing is not Standing.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
             return False
@@ -226,7 +226,8 @@ class LeaderElection:
     def may_scout(self, promised: Collection[Ballot], quorum: int, now_s: float) -> bool:
         """Return whether this candidate raises its ballot now, given the ballots that acceptors have promised.
 
-        A replica that has just started steps back once if there was a leader, of which it may only not have heard yet.
+        A replica that has just started steps back once if there has been a leader. That leader may still be working,
+        and not have reached this replica yet.
         """
         if (
             self.is_barred

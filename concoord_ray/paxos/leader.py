@@ -73,7 +73,7 @@ class Leader:
     """The scout and commanders of one replica in one view. Idle until ``scout``; leading once ``is_leading``."""
 
     def __init__(self, view: View, outputs: Outputs, config: Config, *, noop: bytes) -> None:
-        """``noop`` fills gaps. Adopted slots are proposed within ``max_slots_in_flight``; the owner bounds new ones."""
+        """``noop`` fills gaps. Adopted slots are proposed within ``max_slots_in_flight``; callers bound new ones."""
         self.view = view
         self.ballot = BOTTOM
         #: True from the end of phase 1 until ``retire``.
@@ -84,9 +84,9 @@ class Leader:
         self.adopted_below = 0
         #: The slot of this leadership's stop-sign, None if it has proposed none.
         self.stop_slot: int | None = None
-        #: Whether the owner holds back new proposals (Rule P9).
+        #: Whether ``Replica`` holds back new proposals (Rule P9).
         self.is_held = False
-        #: Spares nobody while it is not known who answers soonest.
+        #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrift = Thrift(view.acceptors)
         #: An acceptor has dropped the slots below this one, some of which phase 1 asks for; 0 if none has.
         self.dropped_below = 0

@@ -5,7 +5,7 @@ Invariants:
 - a slot has one executed value. If another one is learned for it, the replica stops (``Diverged``) before it executes
   anything wrong;
 - slots are handed on in order, without gaps, each once;
-- ``Truncation.below`` only grows. It says what has already happened, so it is true whoever repeats it, however late.
+- ``Truncation.below`` only grows. It states a fact about the past, so it stays true when any replica repeats it later.
 """
 
 from __future__ import annotations
@@ -266,7 +266,7 @@ class Truncation:
         self._unanswered.pop(replica.index, None)
 
     def retain(self, replicas: tuple[Member, ...]) -> None:
-        """Keep what is known of these replicas, which are all that the directory has, and forget the others."""
+        """Forget every replica but these, which are the replicas in the directory."""
         self._asked = {replica.index for replica in replicas}
         for replica in [replica for replica in self.progress if replica not in replicas]:
             self.disconnected(replica)
@@ -281,7 +281,7 @@ class Truncation:
         return next((progress for member, progress in self.progress.items() if member.index == index), None)
 
     def ask_anew(self) -> None:
-        """Begin a leadership: no heartbeat has been sent yet."""
+        """Reset the counts of unanswered heartbeats, at the start of a leadership."""
         self._unanswered.clear()
         self._stalled.clear()
         self._applied_lately.clear()

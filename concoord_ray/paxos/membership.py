@@ -41,9 +41,9 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     """Return whether an ensemble has come to the size that a command set in ``resized_slot``.
 
     Then nobody needs the members beyond that size any more. ``standings`` are the view and durable slot of the replicas
-    within that size that could be asked. It must be all of them, and all must have entered one view of this size that
-    began after the slot. An earlier view does not count, even of the same size: a leader that died may have proposed
-    another size in it, and its stop-sign may still be adopted.
+    within that size that could be asked. Every one of those replicas must have answered, and all must have entered one
+    view of this size that began after the slot. An earlier view does not count, even of the same size: a leader that
+    died may have proposed another size in it, and its stop-sign may still be adopted.
 
     With storage, enough disks must hold everything before that view, because a replica that restarts from an older
     snapshot would need the acceptors of an older view.

@@ -391,7 +391,7 @@ class Decided(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outputs(msgspec.Struct, gc=False):
-    """Requests of all steps since the last ``take``.
+    """The writes, messages and decisions that all steps since the last ``take`` have asked for.
 
     A core is stepped with one event after another, and appends to its ``Outputs``. The role then takes and performs
     them: **everything in ``persist`` must be durable before anything in ``send`` of the same or a later step leaves**
@@ -405,7 +405,7 @@ class Outputs(msgspec.Struct, gc=False):
     decisions: list[Decided] = []
 
     def take(self) -> Outputs:
-        """Return what has gathered, and start empty."""
+        """Return the requests collected so far, and start empty."""
         taken = Outputs(self.persist, self.send, self.decisions)
         self.persist, self.send, self.decisions = [], [], []
         return taken

@@ -1,7 +1,8 @@
-"""One replica's part in consensus: it follows, campaigns, leads and learns.
+"""Consensus in one replica, which follows, campaigns, leads and learns.
 
-``election`` says when to lead, ``leader`` runs phases 1 and 2, and ``log`` puts decisions in order. The owner feeds
-events in (``receive``, ``connected``, ``disconnected``, ``tick``, ``propose``, ``confirm``) and performs ``outputs``.
+``election`` says when to lead, ``leader`` runs phases 1 and 2, and ``log`` puts decisions in order. The replica's role
+feeds events in (``receive``, ``connected``, ``disconnected``, ``tick``, ``propose``, ``confirm``) and performs
+``outputs``.
 
 A leader executes its decisions at once, but tells the other replicas only once a tick: no client waits for them, and
 waking them for every slot would cost as much as the slot itself. If the leader dies before, its successor finds the
@@ -56,12 +57,12 @@ _PATIENCE_ELECTIONS = 10
 _SILENT_HEARTBEATS = 5
 
 
-#: How precisely a leader knows when a majority has answered: to find out takes longer than all else about an answer.
+#: How often a leader recomputes when a majority last answered. That costs more than all other work on an answer.
 _HEARD_PRECISION_S = 0.01
 
 
 class EpochSync:
-    """Lets the replicas enter an epoch together, by tracking who has entered it.
+    """Lets the replicas enter an epoch together, by tracking which of them have entered it.
 
     A replica that has handed on a stop-sign is in the next epoch at once, and may be the only one that knows of it. Two
     things wait until the others have followed:
@@ -79,7 +80,7 @@ class EpochSync:
         self._config = config
         #: The connected replicas, and since when they are.
         self._linked: dict[Member, float] = {}
-        #: Those replicas that had long been silent when this one entered the epoch.
+        #: The replicas that had long been silent when this one entered the epoch.
         self._silent: set[Member] = set()
         self._leads_on = False
         self._began_at_s = now_s
@@ -176,7 +177,7 @@ class Replica:
         self.truncation = Truncation(me.index, config)
         self._acceptors = frozenset(view.acceptors)
         self.membership = ViewPlanner(me.index, config)
-        #: Ensemble time for heartbeats, set by the owner.
+        #: Ensemble time for heartbeats, set by the role.
         self.time_ns = 0
         #: The other replicas in the directory.
         self.peers: tuple[Member, ...] = ()
@@ -187,7 +188,7 @@ class Replica:
         self._log_repair = LogRepair(self.outputs, self.learner, config)
         self._epoch_sync = EpochSync(self.truncation, config, now_s)
 
-    # Called by the owner.
+    # Called by the role.
 
     @property
     def is_leader(self) -> bool:
@@ -413,7 +414,7 @@ class Replica:
             if not answered.spared:  # All were asked, so these were the quickest.
                 self._read_thrift = Thrift.of(self.view, answered.who_promised(self.leader.ballot))
             self._quorum_check.end()
-        elif self.leader.is_scouting and not self.leader.dropped_below:  # Phase 1 may take long: be followed already.
+        elif self.leader.is_scouting and not self.leader.dropped_below:  # Phase 1 may be long: send heartbeats now.
             self._quorum_check.end()
             self.election.wait(now_s)
             self._send_heartbeat(self.peers)

@@ -25,7 +25,7 @@ def plan_of(ensemble: str = "e" * 32) -> Plan:
 
 
 def begun(plan: Plan) -> Plan:
-    assert records.propose(Run(plan), records.find_holder(plan.name))
+    assert records.propose(Run(plan), records.find_record(plan.name))
     return plan
 
 
@@ -33,7 +33,7 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     plan = begun(plan_of())
     assert records.find_plan("here") == plan
     assert records.plan_names() == ["here"]
-    assert records.is_held_by(plan)
+    assert records.is_active(plan)
     assert not records.is_running(plan)
     assert records.mark_running(plan)
     assert records.is_running(plan)
@@ -43,8 +43,8 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     assert records.find_layout(plan).size == Size(5, 5)
     assert len(cluster.store.records) == 1
     assert records.mark_ending(plan)
-    assert records.find_holder("here").is_ending
-    assert not records.is_held_by(plan)
+    assert records.find_record("here").is_ending
+    assert not records.is_active(plan)
     records.erase(plan)
     assert records.find_plan("here") is None
     assert records.plan_names() == []
@@ -72,7 +72,7 @@ def test_a_run_is_marked_running_or_given_up_but_not_both(
 
 def test_a_proposal_fails_if_the_record_has_changed_since(cluster: Cluster) -> None:
     """Even if nobody holds the name again, since the ensemble's data may have changed."""
-    seen = records.find_holder("here")
+    seen = records.find_record("here")
     passing = begun(plan_of())
     assert not records.propose(Run(plan_of()), seen)
     records.mark_ending(passing)
@@ -140,7 +140,7 @@ def test_one_of_several_concurrent_proposals_succeeds() -> None:
 
         def race(won: list[Plan] = won) -> None:
             plan = plan_of()
-            if records.propose(Run(plan), records.find_holder("here")):
+            if records.propose(Run(plan), records.find_record("here")):
                 won.append(plan)
 
         threads = [threading.Thread(target=race) for _ in range(4)]

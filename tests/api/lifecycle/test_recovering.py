@@ -38,7 +38,7 @@ def lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     """A cluster whose ensemble has lost its majority; two replicas have its state."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     plan = Plan("here", OLD, b"s" * 32, Config())
-    assert records.propose(Run(plan), records.find_holder("here"))
+    assert records.propose(Run(plan), records.find_record("here"))
     ensemble.init("here")
     cluster.replicas.update({(OLD, 0): 480, (OLD, 1): 500})
     return cluster

@@ -18,7 +18,7 @@ from tests.api.lifecycle.conftest import Cluster
 
 def begin(plan: Plan) -> Plan:
     """Make this run hold its name."""
-    assert records.propose(Run(plan), records.find_holder(plan.name))
+    assert records.propose(Run(plan), records.find_record(plan.name))
     assert records.mark_running(plan)
     return plan
 

@@ -105,7 +105,7 @@ def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> No
 
 def test_init_finishes_an_unfinished_start(cluster: Cluster) -> None:
     plan = Plan("here", "e" * 32, b"s" * 32, Config())
-    assert records.propose(Run(plan), records.find_holder("here"))
+    assert records.propose(Run(plan), records.find_record("here"))
     assert ensemble.init("here").id == plan.ensemble
     assert records.is_running(plan)
 
