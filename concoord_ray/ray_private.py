@@ -2,7 +2,7 @@
 
 Each function is one capability. Its docstring ends with "Without it:" and says what is lost on a Ray that no longer has
 the name; the function then falls back to public names, or reports that it cannot do it. A test in ``tests/integration``
-removes all but the key-value store. Elsewhere ruff refuses Ray's private modules (``TID251``), and
+removes all of these names but the key-value store. Elsewhere ruff refuses Ray's private modules (``TID251``), and
 ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
@@ -43,12 +43,12 @@ _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
 _serials = itertools.count(1)
 
-#: Timeout of the trial ref, and its value.
+#: Timeout for reading the ref by which ``own_refs`` tests Ray. The number also serves as that ref's value.
 _TRIAL_S = 5.0
 
 
 def _find(module: str, path: str) -> Any:
-    """Return what a module of Ray has under a dotted name; None if either does not exist."""
+    """Return the attribute of a module of Ray that has this dotted name; None if either does not exist."""
     try:
         found: Any = importlib.import_module(module)
         for name in path.split("."):
@@ -69,7 +69,7 @@ def worker_id() -> bytes:
     """
     try:
         worker: Any = ray._private.worker.global_worker
-        # ``ray.shutdown`` drops the node first: a thread that attached after that would use the core as it goes down.
+        # ``ray.shutdown`` drops the node first: a thread that attached later would use Ray's core as it stops.
         return bytes(worker.worker_id) if worker.connected and worker.node is not None else b""
     except AttributeError:
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
@@ -128,7 +128,7 @@ def is_ray_client() -> bool:
 def task_attempt() -> int:
     """Return how often the calling thread's Ray task was started before.
 
-    Without it: a task that Ray retries in the same worker owns what its first attempt held.
+    Without it: a task that Ray retries in the same worker still holds the locks of its first attempt.
     """
     attempt = _find("ray._private.worker", "global_worker.core_worker.get_current_task_attempt_number")
     return 0 if attempt is None else int(attempt())
@@ -140,8 +140,8 @@ def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
     Return whether the loop is there, and the frame that it has called: a task's function, or None if the worker is
     idle.
 
-    Without it: (False, None). What a task held is released when its worker runs another task that uses the ensemble, or
-    ends, and not at the end of the task.
+    Without it: (False, None). A task's locks are then not released when the task ends, but only when its worker ends or
+    runs another task that uses the ensemble.
     """
     above = None
     while frame is not None:
@@ -152,7 +152,9 @@ def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
 
 
 def cluster_address(address: str) -> str:
-    """Return where ``ray.init(address)`` would look for GCS: "host:port" for "auto". Raises ConnectionError if nowhere.
+    """Return where ``ray.init(address)`` would look for GCS: "host:port" for "auto".
+
+    Raises ConnectionError if there is no cluster.
 
     Without it: return the address unchanged. A command then hangs for minutes on a machine whose cluster was killed.
     """
@@ -239,8 +241,8 @@ def on_end(
     runs both on threads of its own. The ref's own future, which ``await ref`` uses, counts as a reference until the
     result has arrived, even if the waiting was cancelled.
 
-    Without it: ``dropped`` is never called. What a call has acquired whose ObjectRef was dropped is held until the
-    process ends.
+    Without it: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or permit then stays
+    held until the process ends.
     """
     add = None if dropped is None else _find("ray._private.worker", _ADD_DROPPED)
     on_completed = getattr(ref, "_on_completed", None)
@@ -280,11 +282,13 @@ class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
 class OwnRefs:
     """Create ObjectRefs that belong to no task: this process sets their values itself.
 
-    Ray asks the owner of a ref for its value. Here this process gives its own core the answer that an owner would send,
-    and the core passes it on to every reader, in any process. Thread-safe, without a lock.
+    Ray asks the owner of a ref for its value. Here this process gives its own core worker (the C++ part of Ray in each
+    process) the answer that an owner would send. The core worker passes the value on to every reader, in any process.
+    This class is thread-safe without a lock.
 
-    ``new`` and ``resolve`` are only for drivers. A worker's core is taken down without notice, and ends the process if
-    another thread uses it then. And Ray never reports that an actor has dropped such a ref, so its value stays here.
+    ``new`` and ``resolve`` are only for drivers. In a worker process Ray stops the core worker without notice, and the
+    process crashes if another thread uses the core worker then. Also, Ray never reports that an actor has dropped such
+    a ref, so the value would stay in memory.
     """
 
     def __init__(self) -> None:
@@ -314,7 +318,7 @@ class OwnRefs:
         """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
         use = object()
         try:
-            self._in_use.add(use)  # Before the flag is read; ``close`` takes the other order.
+            self._in_use.add(use)  # Before the flag is read; ``close`` sets the flag first.
             if self._is_closed:
                 raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
             key = ray.ObjectRef.from_random().binary()
@@ -406,9 +410,9 @@ def records() -> Records:
 
 # The running task.
 #
-# What an owner in a Ray task holds is released when the task ends: Ray reuses worker processes, and the next task must
-# not own it. Ray tells only the main thread which task runs (other threads get meaningless ids of their own), and
-# reports no task's end. So ``WorkerTasks`` looks at the stack of the main thread.
+# The locks of a Ray task are released when the task ends: Ray reuses worker processes, and the next task must not own
+# them. Ray tells only the main thread which task runs (other threads get meaningless ids of their own), and reports no
+# task's end. So ``WorkerTasks`` looks at the stack of the main thread.
 
 
 class _ThreadTask(threading.local):
@@ -436,7 +440,7 @@ class _Attempt:
 
 
 class WorkerTasks:
-    """Implement ``calls.RayTasks`` for the one plain task that this worker runs.
+    """Tracks the one task that this worker runs at a time. It implements ``client.calls.RayTasks``.
 
     A worker's main thread is in Ray's ``main_loop``. It runs a task while there is a Python frame above that loop: the
     task's function. (A function compiled to C seems to have ended while it runs no Python.)
@@ -444,7 +448,7 @@ class WorkerTasks:
 
     def __init__(self) -> None:
         self.is_actor = False
-        self._run: _Attempt | None = None
+        self._attempt: _Attempt | None = None
         self._lock = threading.RLock()
 
     def forked(self) -> None:
@@ -452,7 +456,10 @@ class WorkerTasks:
         self._lock = threading.RLock()
 
     def of_caller(self) -> str:
-        """See ``calls.RayTasks``. Empty in an actor: what an actor holds is released when its process ends."""
+        """Return the name of the calling thread's task.
+
+        It is empty in an actor, whose locks are released when its process ends.
+        """
         if self.is_actor or ray.get_runtime_context().get_actor_id() is not None:
             self.is_actor = True
             return ""
@@ -464,17 +471,17 @@ class WorkerTasks:
         return known
 
     def is_running(self, name: str) -> bool:
-        """See ``calls.RayTasks``."""
-        run = self._run
-        if run is None or run.name != name:
+        """Return whether the task with this name runs. Any thread may call this."""
+        attempt = self._attempt
+        if attempt is None or attempt.name != name:
             return False
-        if run.generator is not None:
-            generator = run.generator()
+        if attempt.generator is not None:
+            generator = attempt.generator()
             return generator is not None and generator.gi_frame is not None
         in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
         if not in_loop or bottom is None:
             return not in_loop
-        is_other = run.code is not None and bottom.f_code is not run.code
+        is_other = attempt.code is not None and bottom.f_code is not attempt.code
         return not is_other or _is_rays_own(bottom) or _yields(bottom)
 
     def _of_main_thread(self) -> str:
@@ -482,26 +489,26 @@ class WorkerTasks:
         bottom = bottom_of_task(sys._getframe())[1]
         code = None if bottom is None else bottom.f_code
         with self._lock:
-            run = self._run
-            if run is not None and run.key is None and run.code is code:
-                run.key = key  # Another thread of this task called first.
-            elif run is None or run.key != key:
-                run = self._run = _Attempt(f"{key[0]}.{key[1]}", key, code)
-            if bottom is not None and run.generator is None and _yields(bottom):
-                run.generator = _generator_of(bottom)
-            return run.name
+            attempt = self._attempt
+            if attempt is not None and attempt.key is None and attempt.code is code:
+                attempt.key = key  # Another thread of this task called first.
+            elif attempt is None or attempt.key != key:
+                attempt = self._attempt = _Attempt(f"{key[0]}.{key[1]}", key, code)
+            if bottom is not None and attempt.generator is None and _yields(bottom):
+                attempt.generator = _generator_of(bottom)
+            return attempt.name
 
     def _of_new_thread(self) -> str:
         in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
         if not in_loop or bottom is None or _is_rays_own(bottom):
             return ""  # No task runs: the thread works for the process.
         with self._lock:
-            run = self._run
-            if run is None or run.code is not bottom.f_code:
-                run = self._run = _Attempt(f"thread-{next(_serials)}", None, bottom.f_code)
+            attempt = self._attempt
+            if attempt is None or attempt.code is not bottom.f_code:
+                attempt = self._attempt = _Attempt(f"thread-{next(_serials)}", None, bottom.f_code)
                 if _yields(bottom):
-                    run.generator = _generator_of(bottom)
-            return run.name
+                    attempt.generator = _generator_of(bottom)
+            return attempt.name
 
 
 TASKS = WorkerTasks()
@@ -519,7 +526,10 @@ def _yields(frame: FrameType) -> bool:
 
 
 def _generator_of(frame: FrameType) -> ref[GeneratorType[Any, Any, Any]] | None:
-    """Return the generator that a frame belongs to. Only the garbage collector knows it; this asks once per task."""
+    """Return the generator that a frame belongs to.
+
+    Only the garbage collector can find it, which is slow, so this is called once per task.
+    """
     found = (each for each in gc.get_objects() if type(each) is GeneratorType and each.gi_frame is frame)
     generator = next(found, None)
     return None if generator is None else ref(generator)

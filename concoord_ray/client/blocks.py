@@ -2,8 +2,9 @@
 
 A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
 ``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
-its own, which only the interpreter references, on its stack. It is looked up before ``__enter__`` is called, and is
-freed when the statement is over, even if it could not run. ``Client.finalize`` notices that and releases the lock.
+its own. Only the interpreter's stack refers to that function. The interpreter looks it up before it calls
+``__enter__``, and frees it when the statement is over, even if the function could not run. ``Client.finalize`` notices
+that and releases the lock.
 
 So no frame may have the exit function in a variable: a traceback would keep it alive.
 """
@@ -23,6 +24,8 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
+
+from typing_extensions import override
 
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
@@ -47,11 +50,13 @@ class Taking(NamedTuple):
 class _BlockState:
     """The two calls of one ``with`` statement, or of one ``__enter__`` by hand."""
 
-    #: None until it is entered, and once it is left.
+    #: The client, while the block is entered. It is None before and after.
     client: Client | None = None
+    #: Whether a finalizer watches the block's exit function. That is so for a ``with`` statement.
     is_watched = False
     acquire: PendingCall
-    #: Prepared as soon as there is a grant. It is one record, so it is executed once, whoever starts it.
+    #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
+    #: so it is executed once even if both start it.
     release: PendingCall | None = None
 
     def abandon(self, client: Client) -> None:
@@ -60,14 +65,14 @@ class _BlockState:
         self.acquire.is_taken = True
 
 
-class _Last(threading.local):
-    """The exit function that this thread looked up last, and the frame that did."""
+class _LastLookup(threading.local):
+    """The exit function that this thread looked up last, and the id of the frame that looked it up."""
 
     leave: weakref.ref[Any] | None = None
     frame = 0
 
 
-_last = _Last()
+_last = _LastLookup()
 
 
 class _ExitFunction:
@@ -84,7 +89,7 @@ class _ExitFunction:
 
 
 class ContextManager:
-    """Base of the objects that ``with`` and ``async with`` can enter. A block releases once what it has acquired.
+    """Base of the objects that ``with`` and ``async with`` can enter. A block releases its grant exactly once.
 
     Leaving a block waits for the release for at most ``quorum_timeout_s``, then logs that it is late. If the block is
     left by an error, its caller gets that error.
@@ -110,7 +115,7 @@ class ContextManager:
             raise
 
     def __aenter__(self) -> Coroutine[Any, Any, Any]:
-        """The same for asyncio."""
+        """Acquire the object without blocking the event loop, and return the result."""
         taking = self.concoord_taking()
         return self._enter(taking, self._entering(taking))
 
@@ -160,7 +165,7 @@ class ContextManager:
             window.leave(block.acquire)
 
     def _entering(self, taking: Taking) -> _BlockState:
-        """Return the block of the statement that calls ``__enter__``, which calls this.
+        """Return the state of the block that is being entered. Only ``__enter__`` and ``__aenter__`` may call this.
 
         A ``with`` statement has just looked up the exit function, in the same frame; a call by hand has not.
         """
@@ -190,9 +195,10 @@ class ContextManager:
         return result
 
     def _leaving(self, block: _BlockState) -> tuple[Client, PendingCall]:
-        """Return how to release a block, or the last one that the caller has entered by hand.
+        """Return the client and the call that release a block.
 
-        The latter if ``block`` was never entered, or was left: then its exit function is called by hand too.
+        If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. It releases the
+        block that was last entered by hand.
         """
         if block.client is None:
             owner = current_owner()
@@ -212,7 +218,7 @@ class ContextManager:
         return client, block.release
 
     def _left(self, call: PendingCall, *exception: Any) -> None:
-        """Report how the release ended."""
+        """Raise the error of a failed release, or note it on the exception that ends the block. Log a late release."""
         error = exception[1] if len(exception) > 1 else None
         try:
             call.result()
@@ -238,11 +244,12 @@ class ObjectManager(ContextManager):
         raise TypeError(f"{type(self).__name__} does not say which methods it has")
 
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        """Return the client, and what makes calls of the object in the name of the caller."""
+        """Return the client, and a function that makes the object's commands with the caller as their owner."""
         raise TypeError(f"{type(self).__name__} does not say how it is called")
 
+    @override
     def concoord_taking(self) -> Taking:
-        """See ``ContextManager``. Uses ``acquire_fenced`` if there is one, else ``acquire``."""
+        """Use ``acquire_fenced`` if the object has that method, and ``acquire`` otherwise."""
         methods = self.concoord_methods()
         if missing := [name for name in ("acquire", "release") if name not in methods]:
             raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
@@ -314,8 +321,8 @@ class Waits(Protocol):
         """Wait for a notification, for asyncio."""
 
 
-class _Deadline:
-    """The rest of a timeout, which starts with the first wait."""
+class _TimeLeft:
+    """The time that is left of a timeout. The timeout starts with the first wait."""
 
     def __init__(self, timeout: float | None) -> None:
         self._timeout = timeout
@@ -339,7 +346,7 @@ class WaitFor:
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
-        wait, deadline = self._wait_of_caller(), _Deadline(timeout)
+        wait, deadline = self._wait_of_caller(), _TimeLeft(timeout)
         result = predicate()
         while not result:
             left_s = deadline.left_s()
@@ -350,8 +357,8 @@ class WaitFor:
         return result
 
     def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
-        """The same for asyncio; ``predicate`` may be a coroutine function."""
-        return self._loop(self._wait_of_caller(), predicate, _Deadline(timeout))
+        """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
+        return self._loop(self._wait_of_caller(), predicate, _TimeLeft(timeout))
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse: the predicate belongs to this process, and an ObjectRef is resolved by another."""
@@ -360,7 +367,7 @@ class WaitFor:
             "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
         )
 
-    async def _loop(self, wait: Waits, predicate: Callable[[], Any], deadline: _Deadline) -> Any:
+    async def _loop(self, wait: Waits, predicate: Callable[[], Any], deadline: _TimeLeft) -> Any:
         result = await _value(predicate)
         while not result:
             left_s = deadline.left_s()
@@ -387,8 +394,8 @@ class Acquisition(ContextManager):
     def __repr__(self) -> str:
         return self._shown
 
+    @override
     def concoord_taking(self) -> Taking:
-        """See ``ContextManager``."""
         return self._taking()
 
 
@@ -411,7 +418,7 @@ class ForWith:
         )
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
-        """Refuse, as ``aio`` does: the block runs in this process."""
+        """Refuse ``.remote()`` and ``.aio()``: the block runs in this process."""
         raise TypeError(
             f"{self._name}() is entered in this process, by with or async with. Without a block, use {self._take} and "
             f"{self._give_back}."

@@ -1,4 +1,4 @@
-"""The state machine of a call, and the session that all calls of this process go through.
+"""``Caller`` moves each call through its states, and manages the session that all calls of this process use.
 
 ARCHITECTURE.md draws the states. Invariants:
 
@@ -7,7 +7,7 @@ ARCHITECTURE.md draws the states. Invariants:
   has cancelled it: an acknowledged grant cannot be taken back.
 - A release, and the session's own commands, are retried until they are answered, whatever their callers were told.
 
-Runs on the client's loop, except for the methods marked as callable from any thread.
+All of this runs on the client's loop, except for the methods marked as callable from any thread.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.client import calls
 from concoord_ray.client.calls import (
@@ -77,9 +78,9 @@ from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
 logger = logging.getLogger(__name__)
 
-#: Successive ticks that must find a Ray task not running before it counts as ended.
-IDLE_LOOKS = 3
-#: Maximum number of objects let go in one command.
+#: A Ray task is taken to have ended when this many ticks in a row have found it not running.
+IDLE_TICKS = 3
+#: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
 
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
@@ -113,20 +114,25 @@ class Caller(LeaderClient):
         on_stop: Callable[[], None] = lambda: None,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """``gateway`` is the index of this node's, if known. ``on_stop`` is called when no more calls can be made."""
+        """``gateway`` is the index of this node's gateway, if known.
+
+        ``on_stop`` is called when no more calls can be made.
+        """
         if boot.role is not Role.CLIENT:
             raise ValueError(f"a caller is a client, not a {boot.role}")
         super().__init__(boot, None, discovery)
         self.gateway = GatewayClient(self.node, gateway)
-        #: Whether the ensemble was shut down, or another one has its name.
+        #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
-        #: The call that started last, until the leader has answered it and so has received all earlier ones.
+        #: The call that started last. It is None once the leader has answered that call, which shows that the leader
+        #: has received all earlier calls too.
         self.newest: PendingCall | None = None
-        #: Ray tasks that may hold something, and how many ticks in a row found them not running. Any thread adds.
+        #: The Ray tasks that may hold something, each with the number of ticks in a row that found it not running. Any
+        #: thread may add a task.
         self.tasks: dict[str, int] = {}
         #: Unnamed objects whose last handle is gone, to be reported at the next tick.
         self.unused: list[HandleRef] = []
-        #: The leases that ``with concoord.lease(...)`` blocks ask for, in seconds. Any thread adds and removes.
+        #: The leases that ``with concoord.lease(...)`` blocks ask for, in seconds. Any thread may change the list.
         self.leases: list[float] = []
         #: Why the last request for a session failed, if it did.
         self.refusal: ConcoordError | None = None
@@ -136,21 +142,25 @@ class Caller(LeaderClient):
         self._on_stop = on_stop
         self._on_tick = on_tick
         self._session: ClientSession | None = None
-        #: The latest session, which keeps the unnamed objects that this process has handles of.
+        #: The latest session, even if it has ended. The ensemble records under its number which unnamed objects this
+        #: process has handles of.
         self._last_session = OWN
-        #: Whether a session was lost with what it held, and no call has failed for that yet. The next one does.
+        #: Whether a session has expired while it held something, and no caller has been told yet. The next call then
+        #: fails with SessionExpired.
         self._must_report_loss = False
-        #: The calls by state. ``QUEUED`` ones that were refused have started before the others.
+        #: The calls by state. ``_refused`` and ``_queued`` both have ``QUEUED`` calls; those in ``_refused`` started
+        #: earlier.
         self._refused: dict[PendingCall, None] = {}
         self._queued: dict[PendingCall, None] = {}
         self._sent: dict[Key, PendingCall] = {}
         self._answered: dict[PendingCall, None] = {}
         self._cancelling: dict[Key, PendingCall] = {}
-        #: ``SENT`` calls that have timed out, and until when they wait for the log's verdict, the earliest first.
+        #: ``SENT`` calls that have timed out, the earliest first, each with the time until which it waits for the log
+        #: to confirm the cancellation.
         self._timed_out: dict[PendingCall, float] = {}
         self._retry_at_s = 0.0
 
-    # What a call's caller does.
+    # Steps that callers hand to the loop.
 
     def begin(self, call: PendingCall) -> None:
         """Start a ``NEW`` call, or take over one that the fast path has not finished."""
@@ -203,13 +213,19 @@ class Caller(LeaderClient):
             self._send_own(Cancel(entry.seq), entry.session)
 
     def drop(self, call: PendingCall) -> None:
-        """Cancel a call whose ObjectRef is gone, unless its result was posted: then somebody may have seen it."""
+        """Cancel a call whose ObjectRef is gone.
+
+        A call that has ended stays, since somebody may have read its result.
+        """
         if call.ending is None:
             call.end(NO_RESULT)  # Ray would print an error that nobody reads.
             self.cancel(call)
 
     def close_session(self, done: Callable[[], None]) -> None:
-        """End the session after the calls that wait for it, then call ``done``; at once without session or leader."""
+        """End the session, after sending the queued calls, and then call ``done``.
+
+        Without a session or a leader, ``done`` is called at once.
+        """
         if self._queued or self._refused or (self.session_id and self.requests.leader is not None):
             call = PendingCall(CloseSession())
             call.on_end = lambda _: done()
@@ -238,7 +254,11 @@ class Caller(LeaderClient):
         return call.entry
 
     def answered(self, call: PendingCall, reply: Reply) -> None:
-        """End a call that was executed. Acknowledge it now, or if it may have a grant, once that is taken."""
+        """End a call that was executed.
+
+        The reply is acknowledged now, unless it may carry a grant: then it is acknowledged once the caller has taken
+        the result.
+        """
         if call.flags & PARKS and call.ending is None:
             call.state, self._answered[call] = ANSWERED, None
         else:
@@ -266,7 +286,7 @@ class Caller(LeaderClient):
     def _send(self, call: PendingCall) -> None:
         """Make a call ``SENT``, or ``QUEUED`` until there is a session."""
         command = call.command
-        if type(command) is Keep and self._last_session != OWN:  # It outlives sessions, and so is sent outside them.
+        if type(command) is Keep and self._last_session != OWN:  # Handles outlive sessions: use none.
             command = msgspec.structs.replace(command, session=self._last_session)
             call.entry = Entry(0, secrets.randbits(62) + 1, (), encode_message(command))
         entry = call.entry or self.number(call)
@@ -282,14 +302,14 @@ class Caller(LeaderClient):
             self.open_session()
 
     def _send_own(self, command: Command, session: int | None) -> None:
-        """Send a command of a session itself, unless that has ended."""
+        """Send a command that no caller waits for, such as ``Cancel``. Do nothing if ``session`` has ended."""
         if session is not None and session == self.session_id:
             call = PendingCall(command, flags=GIVES_BACK)
             call.session, call.ending = session, NO_RESULT  # Nobody waits for it.
             self._send(call)
 
+    @override
     def ended(self, ending: Ending) -> None:
-        """See ``LeaderClient``."""
         call = self._sent.pop((ending.session, ending.seq), None)
         if call is None:
             if self._session is not None and self._session.is_opening(ending):
@@ -318,7 +338,7 @@ class Caller(LeaderClient):
             self.cancel(call)
 
     def _was_refused(self, call: PendingCall, reply: Reply) -> None:
-        """Retry a call that has had no effect and may succeed later. End any other."""
+        """Retry a call that has had no effect and may succeed later. End any other refused call."""
         if call.readonly and type(call.command) is Call and is_refused_as(reply, ProtocolViolation):
             call.readonly, call.entry = False, None  # After an upgrade its method is no longer ``@readonly``.
             self._send(call)
@@ -393,9 +413,12 @@ class Caller(LeaderClient):
             self._session.open(now_s)
 
     def update_lease(self, call: PendingCall | None) -> None:
-        """Give the session the longest of the ``leases``; by ``call`` if somebody waits for that."""
+        """Set the session's lease to the longest of the ``leases``.
+
+        A caller that waits for this passes its ``call``.
+        """
         command = SetLease(int(self._lease_s() * 1e9))
-        if self._session is not None:  # A longer lease counts only once the log has it.
+        if self._session is not None:  # Rely on a longer lease only once the log has confirmed it.
             self._session.lease_s = min(self._session.lease_s, self._lease_s())
         if call is not None:
             call.command = command
@@ -431,7 +454,7 @@ class Caller(LeaderClient):
             self._send(call)
 
     def _expired(self, call: PendingCall | None, refusal: Reply) -> bool:
-        """Forget a session that has ended. Return whether nothing was lost with it, so that nobody need know."""
+        """Forget a session that has ended. Return True if it held nothing, so that no caller has to be told."""
         is_harmless: bool = decode_refusal(refusal.payload).was_idle
         if refusal.session == self.session_id:
             self._session, self._must_report_loss = None, not is_harmless
@@ -451,10 +474,10 @@ class Caller(LeaderClient):
         address = None if leader is None else self.node.links.targets(Role.REPLICA).get(leader)
         return None if leader is None or address is None else (leader, address)
 
-    # LeaderClient and NodeOwner.
+    # Events of the participant.
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
         taken = [call for call in self._answered.copy() if call.is_taken]
         self._on_tick()  # It may cancel some of them.
         for call in taken:
@@ -471,7 +494,7 @@ class Caller(LeaderClient):
             self._send_queued()
         if self._session is not None:
             self._session.tick(now_s)
-            if self._session.may_be_lost(now_s):  # The ensemble cannot tell those who wait for that.
+            if self._session.may_be_lost(now_s):  # The ensemble may be out of reach, so report the loss from here.
                 for call in [call for call in self._sent.values() if call.flags & AWAITS_LOSS]:
                     call.end(_TRUE)
                     self._finish(call)
@@ -493,15 +516,15 @@ class Caller(LeaderClient):
                 self.cancel(call)
 
     def _end_tasks(self) -> None:
-        """Release what Ray tasks held that have ended. Their calls that still wait for a session come first."""
-        for task, looks in self.tasks.copy().items():
-            self.tasks[task] = 0 if self._is_task_running(task) else looks + 1
-            if self.tasks[task] >= IDLE_LOOKS and (self.session_id or not (self._queued or self._refused)):
+        """Report the Ray tasks that have ended, so that their locks are released. Their queued calls are sent first."""
+        for task, idle_ticks in self.tasks.copy().items():
+            self.tasks[task] = 0 if self._is_task_running(task) else idle_ticks + 1
+            if self.tasks[task] >= IDLE_TICKS and (self.session_id or not (self._queued or self._refused)):
                 del self.tasks[task]
                 self._send_own(EndTask(task), self.session_id)
 
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``."""
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)
         elif ShuttingDown() in messages:
@@ -510,24 +533,25 @@ class Caller(LeaderClient):
         elif Serving() in messages:
             self.gateway.served_by(source)
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         super().disconnected(member)
         if member == self.gateway.member:
             self.gateway.member = None
 
+    @override
     def directory_changed(self, directory: Directory) -> None:
-        """See ``NodeOwner``."""
         super().directory_changed(directory)
         self.gateway.dial()
 
+    @override
     def kept(self, message: Kept) -> None:
-        """See ``LeaderClient``."""
         if self._session is not None:
             self._session.kept(message)
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``. The user's process continues: unfinished and later calls fail."""
+        """Fail unfinished and later calls. The user's process continues."""
         logger.critical("the connection to ensemble %r failed", self.node.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))

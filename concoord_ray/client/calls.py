@@ -1,4 +1,4 @@
-"""The record of a call, its result, the limit on calls in flight, and the names of callers."""
+"""The record of a call, its result, the limit on calls in flight, and the owner names of callers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.wire import Result
 from concoord_ray.runtime.introspection import said
 
-#: Plain numbers, for the path of every call: the & of an IntFlag is slow.
+#: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 #: Interval of checks whether a full window has room.
 _POLL_S = 0.002
@@ -50,21 +50,21 @@ _POLL_S = 0.002
 class CallState(Enum):
     """The state of a call. ARCHITECTURE.md draws the transitions, and ``caller.Caller`` makes them."""
 
-    #: Only its caller has it.
+    #: The call has not been handed to the client's loop yet.
     NEW = auto()
-    #: It waits for a session, or for a retry after a refusal. It has had no effect.
+    #: The call waits for a session, or for a retry after a refusal. It has had no effect.
     QUEUED = auto()
-    #: It has its number, and is sent to each new leader until it is answered.
+    #: The call has its number, and is sent to each new leader until it is answered.
     SENT = auto()
-    #: Its reply may carry a grant, which can be taken back until the caller has the result.
+    #: The reply has arrived and may carry a grant. The grant can be taken back until the caller has the result.
     ANSWERED = auto()
-    #: Nobody will take its result, and a ``Cancel`` is in flight.
+    #: Nobody will take the result, and a ``Cancel`` is in flight.
     CANCELLING = auto()
-    #: It is acknowledged, or has nothing to acknowledge.
+    #: The reply is acknowledged, or there is no reply to acknowledge.
     DONE = auto()
 
 
-#: For the path of every call, as ``protocol.commands.PLAIN``.
+#: The states as globals, because every call reads them and an attribute of an enum is slow to look up.
 NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = CallState
 
 
@@ -72,24 +72,25 @@ class PendingCall:
     """The one record of a call. Threads, coroutines, futures and ObjectRefs differ only in their ``on_end``."""
 
     state = NEW
-    #: The only session that may execute it; 0 for whichever the process has.
+    #: The only session in which the call may execute. 0 means any session of this process.
     session = 0
-    #: Set once it is numbered.
+    #: The command with its number, once the call has a number.
     entry: Entry | None = None
     #: Whether a replica may have received the entry over the fast path.
     may_be_sent = False
-    #: The reply, or why there is none. A release that is late has an ending while it is still ``SENT``.
+    #: The reply, or the reason why there is none. A release whose caller has stopped waiting has an ending although it
+    #: is still ``SENT``.
     ending: Ending | None = None
-    #: Wakes whoever waits. Called once, on the client's loop, so it must not block or take a lock.
+    #: This function wakes the caller. It is called once, on the client's loop, so it must not block or take a lock.
     on_end: Callable[[PendingCall], object] | None = None
     #: Whether the caller has the result, and with it any grant.
     is_taken = False
-    #: Whether the caller has an error, which leaves nothing to cancel.
+    #: Whether the caller has received an error. There is then nothing to cancel.
     has_raised = False
-    #: When its timeout expires, by ``time.monotonic``, and the timer for that.
+    #: The time at which the call times out, by ``time.monotonic``, and the timer that is set for that time.
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
-    #: Until when it is retried if the ensemble is overloaded. Set at the first refusal.
+    #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
     retry_until_s: float | None = None
 
     def __init__(
@@ -117,10 +118,10 @@ class PendingCall:
         self.end(Failed(0, 0, error))
 
     def wait(self, timeout_s: float = -1) -> bool:
-        """Block until the call has ended; one thread at a time. Returns False on timeout."""
+        """Block until the call has ended, or return False on timeout. Only one thread may wait at a time."""
         pending = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
         pending.acquire()
-        self.on_end = lambda _: pending.release()  # Before ``ending`` is read; ``end`` takes the other order.
+        self.on_end = lambda _: pending.release()  # Set before ``ending`` is read; ``end`` sets that first.
         return self.ending is not None or pending.acquire(timeout=timeout_s)
 
     def awaitable(self) -> asyncio.Future[None]:
@@ -145,7 +146,8 @@ class PendingCall:
 
 # Results: a ``Reply`` or a failure becomes a value or an exception.
 
-#: Turns a replicated object in a result, given by its ensemble and description, into what the caller gets.
+#: A function that makes the handle for a replicated object in a result, from the ensemble's name and the object's
+#: description.
 MakeHandle = Callable[[str, ObjectInfo], Any]
 
 
@@ -153,12 +155,12 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
     return info
 
 
-#: Set by ``handle``. Without Ray there are no handles, and the caller gets the description.
+#: ``api.handle`` sets this. Without Ray there are no handles, and the caller gets the description.
 make_handle: MakeHandle = _description
 
 
 def unpack(ending: Ending) -> Any:
-    """Return the call's result. Raises what the method raised, or why there is no result."""
+    """Return the call's result. Raises the method's exception, or the error that says why there is no result."""
     if not isinstance(ending, Reply):
         raise ending.error
     if ending.outcome is PLAIN:
@@ -242,12 +244,13 @@ def _decoded(result: Result) -> Any:
 
 
 class Window:
-    """Limits the calls in flight that no thread blocks for, and the bytes of their arguments.
+    """A limit on the number of non-blocking calls in flight, and on the bytes of their arguments.
 
-    A process has two, since a thousand calls that wait for a lock must not keep out the call that they wait for. Calls
-    that cannot park end by themselves, so further ones wait for room. Calls that may park are refused instead.
+    A client has one window for calls that may park and one for the others, because a thousand calls that wait for a
+    lock must not keep out the call that releases it. Calls that cannot park end by themselves, so a further call waits
+    until their window has room. When the window for parking calls is full, a further call is refused instead.
 
-    Thread-safe without a lock (see ``client``), so each thread may exceed the limit by one call.
+    A window is thread-safe without a lock (``client`` says why), so each thread may exceed the limit by one call.
     """
 
     def __init__(self, config: Config, *, is_for_parking: bool) -> None:
@@ -259,12 +262,12 @@ class Window:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no call is in flight. That of an ObjectRef is, from before the ref is made until it has resolved."""
+        """Whether no call is in flight. A ``.remote()`` call is in flight until its ObjectRef has resolved."""
         return not self._sizes
 
     @property
     def is_full(self) -> bool:
-        """Whether another call has to wait. One that enters may exceed the bytes that are left."""
+        """Whether another call has to wait. The last call that enters may exceed the limit on bytes."""
         config = self._config
         return len(self._sizes) >= config.max_calls_per_process or self._bytes >= config.max_bytes_per_process
 
@@ -303,7 +306,7 @@ class Window:
 
 
 class Waker:
-    """Resolves futures of one event loop from other threads, with one wake-up for all that come together."""
+    """Resolves futures of one event loop from other threads, and wakes the loop once for a burst of them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = weakref.ref(loop)
@@ -353,7 +356,7 @@ _tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
 
 
 class RayTasks(Protocol):
-    """The plain Ray tasks of this process."""
+    """The Ray tasks that this process runs, not counting the methods of an actor."""
 
     #: Whether this process has made a call as an actor.
     is_actor: bool
@@ -369,7 +372,7 @@ ray_tasks: RayTasks | None = None
 
 
 def name_callers_by(tasks: RayTasks) -> None:
-    """Name the callers in this process, a worker of Ray, after their tasks."""
+    """Include the Ray task in the owner name of each caller. This is for a process that is a worker of Ray."""
     global ray_tasks  # noqa: PLW0603
     ray_tasks = tasks
 
@@ -380,7 +383,7 @@ def is_task_running(name: str) -> bool:
 
 
 def is_resident() -> bool:
-    """Return whether this process needs its node even between calls: any but a worker that runs plain Ray tasks."""
+    """Return whether this process stays on its node between calls. Drivers and actors do; workers for tasks do not."""
     return ray_tasks is None or ray_tasks.is_actor
 
 
@@ -397,9 +400,9 @@ def _name_of(task: asyncio.Task[object], thread: str) -> str:
 def current_owner() -> str:
     """Return the name of the calling thread or task, unique within the process.
 
-    An owner is to a replicated lock what a thread is to one of ``threading``: a session (added by the ensemble) plus
-    this name. It is made of the thread, by a number that is never used again; the asyncio task, if there is one; and
-    the plain Ray task, if there is one (see ``ray_private``).
+    An owner is to a replicated lock what a thread is to one of ``threading``: it is a session, which the ensemble adds,
+    plus this name. The name has up to three parts: a number for the thread, which is never used again; a number for the
+    asyncio task, if there is one; and the name of the Ray task, if there is one (see ``ray_private``).
     """
     name = _thread.name
     if not name:

@@ -25,80 +25,78 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from typing_extensions import override
+
 from concoord_ray.client.caller import NO_RESULT, Caller
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Window
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
-from concoord_ray.errors import (
-    ConfigurationError,
-    OutcomeUnknown,
-    Overloaded,
-    QuorumLost,
-)
+from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
-from concoord_ray.protocol.commands import (
-    Command,
-    SetLease,
-)
+from concoord_ray.protocol.commands import Command, SetLease
 from concoord_ray.roles.directory import Boot, Directory, Discovery
 
 logger = logging.getLogger(__name__)
 
-#: Time without a leader before asking whether the ensemble still exists. A failover is quicker.
+#: Time without a leader before the client asks Ray whether the ensemble still exists. A failover is quicker.
 _LEADERLESS_S = 0.2
 #: Interval of checks whether this client is still wanted, and of requests for a session that was refused.
-_LOOK_INTERVAL_S = 0.5
+_SUPERVISE_INTERVAL_S = 0.5
 #: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
 #: Duration of a blocking call on a running event loop before a warning.
 _LOOP_HELD_UP_S = 0.5
-#: A burst of calls leaves in parts of this many, so that the leader works on one while the next is made.
+#: A burst of calls is sent after every so many calls, so that the leader works on those while the caller makes the next
+#: ones.
 _BURST_CALLS = 128
 _IN_FINALIZER = (
     "The garbage collector ran this call on the client's own thread, which cannot wait for the result. The call may "
     "have been executed. In a finalizer, only release, or use .remote()."
 )
 
-#: Places that were warned of, as (file, line).
+#: The lines of user code that have had a warning, as (file, line).
 _warned: set[tuple[str, int]] = set()
 
 
 def _warn_of_loop() -> None:
-    """Warn, once for each place in user code, of a call that blocks an event loop."""
+    """Warn, once for each line of user code, of a call that blocks an event loop."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("concoord_ray."):
         frame = frame.f_back
-    place = ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)
-    if place not in _warned:
-        _warned.add(place)
+    line = ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)
+    if line not in _warned:
+        _warned.add(line)
         logger.warning(
             "%s:%d: a blocking call waits on a running event loop, and holds up all that runs there. If what it waits "
             "for has to come from another coroutine, it never returns. Use 'await handle.method.aio(...)', and 'async "
             "with' instead of 'with'.",
-            *place,
+            *line,
         )
 
 
-class Hints:
-    """Implements ``roles.directory.Discovery`` from the client's directory, for a process that cannot ask Ray."""
+class Hints(Discovery):
+    """Finds registries in the client's own directory, for a process that cannot ask Ray."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
+    @override
     async def view(self) -> View:
-        """See ``Discovery``. Clients do not need it."""
         raise ConfigurationError("A client cannot ask for the view of an ensemble.")
 
+    @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        """See ``Discovery``."""
         return self._client.directory.registries()
 
 
 class Finalizer(weakref.ref[Any]):
-    """A weak reference that queues its ``step`` for the loop. That happens in C, where no signal handler can raise."""
+    """A weak reference whose ``step`` is queued for the loop when the referent is freed.
+
+    The queueing happens in C, so no signal handler can interrupt it.
+    """
 
     __slots__ = ("step",)
 
@@ -121,9 +119,10 @@ class Client:
     ) -> None:
         """The client closes itself when ``is_wanted``, called on its own thread now and then, returns False.
 
-        Without a ``discovery`` it has to ``learn`` the members' addresses. ``gateway`` is the index of this node's, if
-        known. ``is_current`` says whether the ensemble still holds its name, and is called while there is no leader;
-        ``start_gateway`` while no gateway watches this process. Both may block.
+        Without a ``discovery`` the client gets the members' addresses by ``learn``. ``gateway`` is the index of this
+        node's gateway, if known. ``is_current`` is called while there is no leader, and returns whether the ensemble's
+        name still refers to this ensemble. ``start_gateway`` is called while no gateway watches this process. Both may
+        block.
         """
         self.boot = boot
         self.is_closed = False
@@ -136,7 +135,7 @@ class Client:
         self.windows = {flag: Window(boot.config, is_for_parking=bool(flag)) for flag in (0, PARKS)}
         self._loop = new_event_loop()
         self._coalescer = coalescer_of(self._loop)
-        #: Other threads run its methods by ``on_loop``.
+        #: Other threads call the methods of this object through ``on_loop``.
         self.caller = Caller(
             boot, discovery or Hints(self), description, gateway, on_stop=self._stop, on_tick=self._tick
         )
@@ -144,7 +143,8 @@ class Client:
         #: Steps for the loop. Each stays here until it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_awake = False
-        #: The finalizers that may still run (a weak reference that is garbage itself does not), and those that are due.
+        #: The finalizers that may still run, and those that are due. The set is needed because a weak reference that is
+        #: garbage itself never calls back.
         self.finalizers: set[Finalizer] = set()
         self._due: deque[Finalizer] = deque()
         #: Work that may block or run user code, for a thread of its own; None ends that thread.
@@ -157,7 +157,7 @@ class Client:
         self._thread.start()
 
     def close(self, timeout_s: float = 1.0) -> None:
-        """End the session, which releases at once what it holds, and stop."""
+        """End the session, so that its locks and permits are released at once, and stop."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -169,7 +169,7 @@ class Client:
 
     @property
     def is_gone(self) -> bool:
-        """Whether it is closed because the ensemble was shut down, or another one has its name."""
+        """Whether the client is closed because the ensemble was shut down, or another ensemble has taken its name."""
         return self.caller.is_gone
 
     @property
@@ -225,7 +225,8 @@ class Client:
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
         """Start a call, and return whether it has ended within ``wait_s``.
 
-        It does not wait on an event loop, nor behind an unanswered call: a burst of calls is held up only once.
+        This does not wait on an event loop. Nor does it wait while an earlier call is unanswered, so only the first
+        call of a burst waits.
         """
         may_wait = not self._inbox and self.caller.newest is None and asyncio._get_running_loop() is None
         self.begin(call)
@@ -300,11 +301,11 @@ class Client:
                     f"nothing was sent. {caller.requests.absence() if caller.requests.leader is None else slow}"
                 )
             self.on_loop(caller.open_session)
-            time.sleep(_POLL_S if caller.refusal is None else _LOOK_INTERVAL_S)
+            time.sleep(_POLL_S if caller.refusal is None else _SUPERVISE_INTERVAL_S)
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:
-        """Let this process be silent for so long within the block, without losing its session."""
+        """Let this process be silent for ``seconds`` within the block, without losing its session."""
         self.caller.leases.append(seconds)
         try:
             call = PendingCall(SetLease(0))
@@ -319,7 +320,7 @@ class Client:
     # The threads.
 
     def on_loop(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Run a step on the loop, after all earlier ones. Steps that come together wake it once."""
+        """Run a step on the loop, after all earlier ones. A burst of steps wakes the loop only once."""
         self._inbox.append((step, arguments))
         if not self._is_awake:
             self._is_awake = True
@@ -329,7 +330,7 @@ class Client:
                 self._fail_inbox()
 
     def off_loop(self, callback: Callable[[], object]) -> None:
-        """Run what may block, or runs user code, on the client's second thread."""
+        """Run a callback on the client's second thread. This is for work that may block, or that runs user code."""
         if self.is_closed and not self.is_on_loop:  # That thread may have ended.
             callback()
         else:
@@ -355,7 +356,10 @@ class Client:
         self.caller.perform()
 
     def _tick(self) -> None:
-        """Run finalizers, after the calls that were made before, also by a thread that failed to wake the loop."""
+        """Run the finalizers that are due.
+
+        Earlier calls start first, even if their thread was interrupted before it woke the loop.
+        """
         self._fast_path.tick()
         due = [self._due.popleft() for _ in range(len(self._due))]
         self._take_steps()
@@ -391,7 +395,10 @@ class Client:
             self._callbacks.put(None)
 
     async def _shut_down(self) -> None:
-        """Fail all calls, and disconnect. A shutdown spares the gateway until then, so its refs can resolve first."""
+        """Fail all calls, and disconnect.
+
+        After a shutdown, first wait for the refs to resolve: the gateway is not killed while a client is connected.
+        """
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
         while True:
             self._drain()
@@ -411,7 +418,7 @@ class Client:
             del callback
 
     def _stop(self) -> None:
-        """Stop the loop, once: there may be more reasons in its last turn, or while its last steps run."""
+        """Stop the loop. Later calls do nothing: they would interrupt the steps that shut the client down."""
         if not self._is_ending:
             self.is_closed = self._is_ending = True
             self._loop.stop()
@@ -421,7 +428,7 @@ class Client:
         caller = self.caller
         while self._is_wanted():
             was_busy = caller.is_busy
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await asyncio.sleep(_SUPERVISE_INTERVAL_S)
             needs_gateway = bool(self._start_gateway) and was_busy and caller.is_busy and caller.gateway.member is None
             is_leaderless = caller.requests.leaderless_s(time.monotonic()) > _LEADERLESS_S
             if (is_leaderless or needs_gateway) and not self._is_asking:
@@ -432,7 +439,10 @@ class Client:
         self._stop()
 
     def _ask_ray(self, start_gateway: Callable[[], object] | None) -> None:
-        """Runs on a thread of its own, since Ray's GCS may not answer for long."""
+        """Check that the ensemble still exists, and start the gateway if asked to.
+
+        This runs on a thread of its own, since Ray's GCS may not answer for a long time.
+        """
         try:
             if not self._is_current():
                 logger.info("ensemble %r (%s) no longer exists", self.boot.name, self.boot.ensemble)

@@ -1,9 +1,10 @@
 """The gateway, an actor on the caller's node: a mailbox for ``ObjectRef``s, and a watcher of local processes.
 
-No call passes through it. Ray resolves a ref, and lets it be cancelled, only if it belongs to a task. So ``.remote()``
-makes its call like any other. Unless the reply comes at once, it starts a task here that just waits
-(``GatewayRole.collect``), and posts the result (``GatewayClient``). The caller keeps the result until the ref has
-resolved. If the gateway dies, Ray runs the tasks again, and the callers post again.
+No call passes through the gateway: ``.remote()`` sends its call to the leader like any other call. But Ray resolves a
+ref, and lets it be cancelled, only if the ref belongs to a task. So unless the reply comes at once, ``.remote()``
+starts a task on the gateway that only waits (``GatewayRole.collect``), and returns that task's ref. When the reply
+arrives, the client posts it to the task (``GatewayClient``). The client stores the result until the ref has resolved.
+If the gateway dies, Ray runs the tasks again, and the clients post again.
 
 An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
 and a worker disconnects when it runs no task that uses the ensemble.
@@ -22,6 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from concoord_ray.client.calls import PendingCall, for_reader, portable
 from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.client.session import Ending, Failed
@@ -39,15 +42,16 @@ logger = logging.getLogger(__name__)
 #: Maximum number of client processes watched, to notice their death at once.
 _WATCHED_PROCESSES = 10_000
 _POLL_INTERVAL_S = 0.02
-#: Longest interval of a client's claims, and the interval of the gateway's search for orphaned mailboxes.
-_CLAIM_INTERVAL_S = 1.0
-#: Time before a mailbox that no connected client claims is given up.
+#: Longest interval between a client's ``RefUpdate`` messages, and the interval of the gateway's search for orphaned
+#: mailboxes.
+_UPDATE_INTERVAL_S = 1.0
+#: A mailbox is given up when it has belonged to no connected client for this long.
 _ORPHANED_AFTER_S = 15.0
 #: An upper bound for the size of a key in a message.
 _KEY_BYTES = 64
 #: Time that an idle client stays connected.
 _LINGER_S = 1.0
-#: Time without clients before a gateway retires, and the same before its first client.
+#: A gateway retires after this time without clients. It waits longer for its first client.
 _RETIRE_AFTER_S = 2.0
 _FIRST_CLIENT_WITHIN_S = 10.0
 
@@ -59,9 +63,9 @@ _ORPHANED = (
 
 @dataclass(slots=True)
 class _Mailbox:
-    """The place where one task and one result meet, whichever comes first."""
+    """The meeting point of one ``collect`` task and its result. Either may arrive first."""
 
-    #: When it was created, or its client was last seen connected.
+    #: When the mailbox was created, or its client was last seen connected.
     wanted_at_s: float
     client: Member | None = None
     result: Result | None = None
@@ -71,19 +75,19 @@ class _Mailbox:
 class GatewayRole(LeaderClient):
     """The gateway of one node. Its only requests to the leader end the sessions of dead processes."""
 
-    def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
-        super().__init__(boot, place, discovery)
-        self._node_id = place.node_id
+    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
+        super().__init__(boot, host, discovery)
+        self._node_id = host.node_id
         self._mailboxes: dict[str, _Mailbox] = {}
         self._collecting = 0
         #: Whether no more results are expected, after a shutdown.
         self._has_left = False
-        #: The connected clients, with the time of each one's last claim.
+        #: The connected clients, with the time of each one's last ``RefUpdate``.
         self._clients: dict[Member, float] = {}
         self._watches = Watches(_WATCHED_PROCESSES, self._client_died)
         #: Sessions of processes that have died, by the number of the entry that ends each.
         self._dying: dict[int, int] = {}
-        #: What a new client is told; nothing once the gateway retires.
+        #: The first message to each new client. It is None once the gateway retires.
         self._greeting: Serving | ShuttingDown | None = Serving()
         self._sweep_at_s = 0.0
         self._retire_at_s = time.monotonic() + _FIRST_CLIENT_WITHIN_S
@@ -127,20 +131,20 @@ class GatewayRole(LeaderClient):
         self._watches.close()
         await super().stop()
 
+    @override
     def connected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
             self.node.send(member, self._greeting)
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         super().disconnected(member)
         self._clients.pop(member, None)
 
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``."""
         if source not in self._clients:
             super().receive(source, messages)
             return
@@ -158,10 +162,10 @@ class GatewayRole(LeaderClient):
             elif type(message) is WatchProcess:
                 self._watches.watch(message)
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
         if now_s >= self._sweep_at_s:
-            self._sweep_at_s = now_s + _CLAIM_INTERVAL_S
+            self._sweep_at_s = now_s + _UPDATE_INTERVAL_S
             self._discard_orphans(now_s)
         if self._clients:
             self._retire_at_s = now_s + _RETIRE_AFTER_S
@@ -172,14 +176,15 @@ class GatewayRole(LeaderClient):
             self.has_retired.set()
         super().tick(now_s)
 
+    @override
     def ended(self, ending: Ending) -> None:
-        """See ``LeaderClient``."""
         session = self._dying.pop(ending.seq)
         if isinstance(ending, Failed):  # No leader: retry.
             self._client_died(session)
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``. Ray restarts the actor and runs the unfinished tasks again."""
+        """Exit. Ray restarts the actor and runs the unfinished tasks again."""
         exit_broken(self.node.me, error)
 
     def _mailbox(self, key: str) -> _Mailbox:
@@ -191,7 +196,11 @@ class GatewayRole(LeaderClient):
             mailbox.is_ready.set()
 
     def _discard_orphans(self, now_s: float) -> None:
-        """Give up the mailboxes of clients that are gone. An unclaimed one may be that of any client that is silent."""
+        """Give up the mailboxes of clients that are gone.
+
+        A mailbox whose client is unknown stays while any connected client is silent, since it may belong to that
+        client.
+        """
         all_heard_at_s = min(self._clients.values(), default=now_s)
         for key, mailbox in list(self._mailboxes.items()):
             if mailbox.client in self._clients:
@@ -200,7 +209,7 @@ class GatewayRole(LeaderClient):
                 self._discard(key)
 
     def _is_beside_members(self) -> bool:
-        """Return whether it runs on the node that it is for, and members keep that node busy anyway."""
+        """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
         nodes = (each.node_id for each in self.node.directory.members if each.member.role is not Role.GATEWAY)
         return self._node_id in nodes and self.node.me.index == gateway_index(self._node_id)
 
@@ -216,19 +225,19 @@ class GatewayClient:
     """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
 
     def __init__(self, node: Participant, index: int | None) -> None:
-        """``index`` is the gateway's; None for one found on this machine, if any."""
+        """``index`` is the index of the gateway. With None, the client uses any gateway on this machine."""
         self._node = node
         self._index = index
-        #: The gateway, while it has promised not to retire.
+        #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
         self.member: Member | None = None
         #: The calls whose refs have not resolved, by key.
         self.calls: dict[str, PendingCall] = {}
-        #: Keys that the gateway has yet to hear of: with a result, and without one.
+        #: The keys whose results are still to be posted, and the keys that the gateway has not been told of.
         self._to_post: deque[str] = deque()
-        self._to_claim: list[str] = []
+        self._to_announce: list[str] = []
         #: The keys of refs that have resolved, to their results or to errors of Ray. Any thread appends.
         self.resolved: deque[str] = deque()
-        self._claim_at_s = 0.0
+        self._update_at_s = 0.0
         self._session = 0
         #: When this process disconnects unless it uses the gateway again; None if it has.
         self._idle_at_s: float | None = time.monotonic() + _LINGER_S
@@ -248,15 +257,15 @@ class GatewayClient:
         self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
 
     def served_by(self, gateway: Member) -> None:
-        """Tell a gateway everything, since it may be a new one."""
+        """Send a gateway all keys and results, and this process's pid, since it may be a new gateway."""
         self.member = gateway
-        self._to_claim = list(self.calls)
+        self._to_announce = list(self.calls)
         self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
         self.watch(self._session)
         self._send_posts()
 
     def watch(self, session: int) -> None:
-        """Have the gateway end this session if the process dies. One on another machine cannot."""
+        """Have the gateway end this session if the process dies. A gateway on another machine cannot do that."""
         self._session = session
         address = self._node.links.targets(Role.GATEWAY).get(self.member) if self.member and session else None
         started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
@@ -266,14 +275,17 @@ class GatewayClient:
     def add(self, key: str, call: PendingCall) -> None:
         """Post the result of a call, when it has one, to the task with this key."""
         self.calls[key] = call
-        self._to_claim.append(key)
+        self._to_announce.append(key)
         if call.ending is None:
             call.on_end = lambda _: self._post(key)
         else:
             self._post(key)
 
     def tick(self, now_s: float, *, is_busy: bool) -> None:
-        """Send claims, and disconnect if this process has been idle for a while."""
+        """Tell the gateway which refs are new and which have resolved.
+
+        Disconnect if this process has been idle for a while.
+        """
         if is_busy or self.calls:
             self.use()
         elif self._idle_at_s is not None and now_s >= self._idle_at_s:
@@ -283,9 +295,9 @@ class GatewayClient:
         for key in resolved:
             if self.calls.pop(key, None) is None:  # Its ``add`` is still on its way to the loop.
                 self.resolved.append(key)
-        pending, self._to_claim = [key for key in self._to_claim if key in self.calls], []
-        if self.member is not None and (pending or resolved or now_s >= self._claim_at_s):
-            self._claim_at_s = now_s + _CLAIM_INTERVAL_S
+        pending, self._to_announce = [key for key in self._to_announce if key in self.calls], []
+        if self.member is not None and (pending or resolved or now_s >= self._update_at_s):
+            self._update_at_s = now_s + _UPDATE_INTERVAL_S
             step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
             for at in range(0, max(len(pending), len(resolved), 1), step):
                 self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
@@ -305,7 +317,7 @@ class GatewayClient:
             if call is not None and call.ending is not None:
                 try:
                     self._node.send(self.member, Post(key, portable(call.ending)))
-                except FrameTooLarge as error:  # The error of an argument, which no limit has applied to yet.
+                except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.
                     self._node.send(self.member, Post(key, portable(Failed(0, 0, error))))
 
 
@@ -326,12 +338,12 @@ class _Watched(NamedTuple):
 class Watches:
     """The client processes that one gateway watches. ``died`` is called with the session of each that dies.
 
-    A killed process sends nothing, and what it held would stay held for its session's TTL. But the kernel makes a
+    A killed process sends nothing, so its locks would stay held for its session's TTL. But the kernel makes a
     process's pidfd readable when the process ends. So each client tells its node's gateway its pid.
 
     Invariant: no session ends on a guess. A process is watched only if its start time is the one that it reported, so
-    neither a reused pid nor one of another pid namespace is mistaken for it. If a process cannot be watched, its
-    session ends with its TTL.
+    neither a reused pid nor a pid of another namespace is mistaken for it. If a process cannot be watched, its session
+    ends with its TTL.
     """
 
     def __init__(self, limit: int, died: Callable[[int], None]) -> None:

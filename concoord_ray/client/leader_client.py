@@ -5,21 +5,23 @@ from __future__ import annotations
 import time
 from collections import deque
 
+from typing_extensions import override
+
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.participant import Participant
+from concoord_ray.roles.participant import NodeOwner, Participant
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
 
 
-class LeaderClient:
+class LeaderClient(NodeOwner):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
-    def __init__(self, boot: Boot, place: HostInfo | None, discovery: Discovery) -> None:
-        self.node = Participant(boot, place, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+    def __init__(self, boot: Boot, host: HostInfo | None, discovery: Discovery) -> None:
+        self.node = Participant(boot, host, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.
@@ -41,11 +43,11 @@ class LeaderClient:
         """Return why no replica is connected."""
         name, directory = self.node.boot.name, self.node.directory
         status = f"concoord.status({name!r})"
-        places = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
-        if places:
+        addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
+        if addresses:
             return Absence(
                 f"none of the replicas of ensemble {name!r} can be reached from here; they were last heard of at "
-                f"{', '.join(places)}",
+                f"{', '.join(addresses)}",
                 f"{status} shows which of them are alive. Check that the network lets this process connect to them; "
                 f"retry.",
             )
@@ -79,7 +81,8 @@ class LeaderClient:
     def _send_held(self) -> None:
         """Send held messages while the connection has room: large arguments of many calls do not fit at once.
 
-        Messages for an earlier leader are dropped, since the request sender has sent them again to the present one.
+        Messages for an earlier leader are dropped, since the request sender has queued them again for the present
+        leader.
         """
         held, links, leader = self._held, self.node.links, self.requests.leader
         replica = None if leader is None else self._replicas.get(leader)
@@ -92,10 +95,8 @@ class LeaderClient:
                 self.node.send(replica, message)
             held.popleft()
 
-    # NodeOwner
-
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``."""
         if source.role is not Role.REPLICA or self._replicas.get(source.index) != source:
             return
         now_s = time.monotonic()
@@ -106,33 +107,34 @@ class LeaderClient:
                 self.requests.receive(source.index, message, now_s)
         self.perform()
 
+    @override
     def connected(self, member: Member) -> None:
-        """See ``NodeOwner``. A replica says at once whether it leads."""
+        """A replica says at once whether it leads."""
         if member.role is Role.REPLICA:
             self._replicas[member.index] = member
             self.requests.connected(member.index, time.monotonic())
             self.perform()
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         if self._replicas.get(member.index) == member and member.role is Role.REPLICA:
             del self._replicas[member.index]
             self.requests.disconnected(member.index, time.monotonic())
             self.perform()
 
+    @override
     def directory_changed(self, directory: Directory) -> None:
-        """See ``NodeOwner``."""
         self.node.aim(Role.REPLICA, self.node.directory.members_of(Role.REPLICA).values())
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
         self.requests.tick(now_s)
         self.perform()
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``."""
         raise error
 
+    @override
     def report(self, report: MemberReport) -> MemberReport:
-        """See ``NodeOwner``."""
         return report

@@ -1,10 +1,10 @@
 """The client's side of exactly-once execution: request numbers, leader tracking, retries and keepalives.
 
-No I/O: ``caller`` (a process's own connection) and ``gateway`` step it and send its messages. Requests to replicas are
+This module does no I/O: ``caller`` and ``gateway`` give it events and send its messages. Requests to replicas are
 retried here and nowhere else.
 
-Acknowledgements are attached to requests of the process's own ``RequestSender``, which retries them; those of a request
-that was given up go with another, so none is lost.
+Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its
+acknowledgements are attached to another request, so none is lost.
 
 When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
 at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
@@ -13,10 +13,10 @@ delays of ``net.links`` between attempts to connect.
 After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
 is safe), else with ``OutcomeUnknown``.
 
-A leader with too much to do answers ``Busy``. What it refused, and later requests, wait here in order of submission.
-One is sent for each reply that comes, and every ``retransmit_interval_s`` a batch, whose size doubles while the leader
-takes all of it, and else is halved. They fail, with ``Overloaded``, only if it answers nothing for
-``quorum_timeout_s``.
+A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
+One of them is sent for each reply that arrives. In addition several are sent every ``retransmit_interval_s``: their
+number doubles if the leader accepted all of the last ones, and is halved otherwise. Waiting requests fail, with
+``Overloaded``, only if the leader answers none for ``quorum_timeout_s``.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from concoord_ray.protocol.messages import (
 )
 
 #: Number of probes before a leader counts as silent.
-_ASKED_TIMES = 10
+_PROBES = 10
 
 
 class Absence(NamedTuple):
@@ -70,11 +70,12 @@ def _unreachable() -> Absence:
 class Leadership:
     """The leading replica, as far as a client or gateway can tell. ``leader`` is its index, None if there is none.
 
-    A replica leads if it says so itself; of several, the latest to say so. A leader that is silent for
-    ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as gone: its process or
-    machine hangs. It is probed before that, so that one with only parked calls, which has nothing to say, is kept. When
-    it speaks it leads again, unless it says otherwise. While no replica leads all are probed, since an announcement may
-    have been lost. Followers are also probed if the leader has left a probe unanswered: one of them then takes over.
+    A replica leads if it says so itself. If several say so, the one that said it last leads. A leader that is silent
+    for ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as gone: its process or
+    machine hangs. It is probed before that, because a healthy leader is silent too while all calls are parked. When a
+    silent leader sends a message it leads again, unless the message says otherwise. While no replica leads, all
+    replicas are probed, since an announcement may have been lost. Followers are also probed if the leader has left a
+    probe unanswered: one of them then takes over.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
@@ -93,7 +94,7 @@ class Leadership:
         self._leaderless_since_s = now_s
         #: Time of the leader's last message, or when a call began to wait for it.
         self._heard_at_s = now_s
-        self._asked_at_s = now_s
+        self._probed_at_s = now_s
         self._ticked_at_s = now_s
         # Not earlier than the leader's own peers would suspect it.
         self._silent_after_s = max(config.quorum_timeout_s, config.election_timeout_s)
@@ -103,7 +104,7 @@ class Leadership:
         return 0.0 if self.leader is not None else now_s - self._leaderless_since_s
 
     def connected(self, index: int, now_s: float) -> None:
-        """Note a new connection to a replica, perhaps a new incarnation: what it said before no longer counts."""
+        """Note a new connection to a replica, perhaps a new incarnation: forget what it said before."""
         self.gone(index, now_s)
         self._unheard[index] = None
 
@@ -136,7 +137,10 @@ class Leadership:
             self._choose(now_s)
 
     def keeps(self, index: int, now_s: float) -> None:
-        """Note that a replica renewed a lease. Only leaders do: if none is known, its announcement was lost."""
+        """Note that a replica renewed a lease.
+
+        Only a leader does that, so if no leader is known, this replica's announcement was lost.
+        """
         self.heard(index, now_s)
         if self.leader is None:
             self.leads(index, now_s)
@@ -149,11 +153,11 @@ class Leadership:
             self._heard_at_s = now_s
         if self.leader is not None and now_s - self._heard_at_s > self._silent_after_s:
             self._fell_silent(self.leader, now_s)
-        interval_s = min(self._silent_after_s / _ASKED_TIMES, self._config.election_timeout_s)
-        quiet_since_s = self._asked_at_s if self.leader is None else max(self._asked_at_s, self._heard_at_s)
+        interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
+        quiet_since_s = self._probed_at_s if self.leader is None else max(self._probed_at_s, self._heard_at_s)
         if not is_awaited or now_s - quiet_since_s < interval_s:
             return []
-        self._asked_at_s = now_s
+        self._probed_at_s = now_s
         if self.leader is None:
             return [*self._silent, *self._unheard, *self._following]
         is_unreachable = now_s - self._heard_at_s >= 2 * self._config.election_timeout_s
@@ -208,8 +212,9 @@ class Leadership:
     def _choose(self, now_s: float) -> None:
         """Follow the latest replica that says that it leads.
 
-        When it says so no more, the one before it counts again: a leader that lost its majority may have announced
-        itself later than its successor, which has no reason to do so twice.
+        When that replica stops leading, the replica that announced itself before it is followed again. The reason: a
+        leader that lost its majority may have announced itself later than its successor, and the successor does not
+        announce itself twice.
         """
         leader = next(reversed(self._leading), None)
         if leader == self.leader:
@@ -223,7 +228,7 @@ Key = tuple[int, int]
 Acks = tuple[tuple[int, int], ...]
 
 
-#: A message, after the index of the replica that it is for.
+#: The index of a replica, and a message for that replica.
 ToReplica = tuple[int, ServiceMessage]
 
 
@@ -243,7 +248,7 @@ class _Pending(msgspec.Struct, gc=False):
     since_s: float
     #: Its position in the order of submission.
     order: int
-    #: Times it was sent, except when the leader answered that it did not take it.
+    #: How often the request was sent, not counting the times that the leader answered ``Busy``.
     sent: int = 0
     is_waiting: bool = False
 
@@ -252,14 +257,14 @@ class _Pending(msgspec.Struct, gc=False):
         return self.sent > 0 and isinstance(self.message, Request)
 
 
-#: Refused requests to send again at first.
+#: The number of refused requests that the first retry sends.
 _FIRST_OFFER = 16
 
 
 class RequestSender:
     """Sends requests to the leader until they are answered.
 
-    After every step the owner takes messages from ``outbox`` and ended calls from ``endings``.
+    After every step its user takes messages from ``outbox`` and ended calls from ``endings``.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
@@ -281,7 +286,7 @@ class RequestSender:
         self._offer_at_s = now_s
         self._was_refused = False
         #: Acknowledgements of entries that were given up, with their sessions.
-        self._unheard: list[tuple[int, Acks]] = []
+        self._lost_acks: list[tuple[int, Acks]] = []
         #: Since when the leader has only answered that it is busy.
         self._busy_since_s: float | None = None
 
@@ -336,15 +341,15 @@ class RequestSender:
         if pending is not None:
             self.drop(pending.message.entry)
 
-    def take_unheard(self, session: int) -> list[Acks]:
+    def take_lost_acks(self, session: int) -> list[Acks]:
         """Return the acknowledgements of entries that were given up: they may not have reached the log."""
-        unheard, self._unheard = self._unheard, []
-        return [acks for owner, acks in unheard if owner == session]
+        lost, self._lost_acks = self._lost_acks, []
+        return [acks for owner, acks in lost if owner == session]
 
     def drop(self, entry: Entry) -> None:
-        """Keep the acknowledgements of an entry that may never reach the log."""
+        """Save the acknowledgements of an entry that may never reach the log, so that a later entry carries them."""
         if entry.acks:
-            self._unheard.append((entry.session, entry.acks))
+            self._lost_acks.append((entry.session, entry.acks))
 
     def receive(self, index: int, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from the replica at ``index``."""
@@ -381,15 +386,15 @@ class RequestSender:
 
     def tick(self, now_s: float) -> None:
         """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
-        for asked in self._leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
-            self.outbox.append((asked, KeepAlive(0, int(now_s * 1e9))))
+        for probed in self._leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
+            self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
         self._follow()
         if self.leader is not None:
             self._offer_again(now_s)
         elif self._pending and self.leaderless_s(now_s) > self._config.quorum_timeout_s:
-            patience = now_s - self._config.quorum_timeout_s
+            cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
-                if pending.since_s <= patience:
+                if pending.since_s <= cutoff_s:
                     self.forget(*key)
                     self.endings.append(Failed(*key, self._no_leader(pending)))
 
@@ -415,9 +420,9 @@ class RequestSender:
     def _offer_again(self, now_s: float) -> None:
         if not self._waiting:
             return
-        patience = now_s - self._config.quorum_timeout_s
-        if self._busy_since_s is not None and self._busy_since_s <= patience:
-            self._give_up(patience)
+        cutoff_s = now_s - self._config.quorum_timeout_s
+        if self._busy_since_s is not None and self._busy_since_s <= cutoff_s:
+            self._give_up(cutoff_s)
         if now_s >= self._offer_at_s:
             self._offer_at_s = now_s + self._config.retransmit_interval_s
             self._offer = max(1, self._offer // 2) if self._was_refused else self._offer * 2
@@ -435,8 +440,11 @@ class RequestSender:
         if not self._waiting:
             self._offer = _FIRST_OFFER
 
-    def _give_up(self, patience: float) -> None:
-        """Fail old requests when the leader takes nothing: a replica may hold up the log, or user code the leader."""
+    def _give_up(self, cutoff_s: float) -> None:
+        """Fail the requests made before ``cutoff_s``, since the leader accepts none.
+
+        A slow replica may be holding up the log, or user code may be holding up the leader.
+        """
         text = (
             f"The leader has been too busy to take this call for {self._config.quorum_timeout_s:.0f} s. "
             f"concoord.status() says what it executes, and which replica is behind."
@@ -444,7 +452,7 @@ class RequestSender:
         waiting, self._waiting = self._waiting, []
         for order, key in waiting:
             pending = self._pending.get(key)
-            if pending is None or pending.since_s > patience:
+            if pending is None or pending.since_s > cutoff_s:
                 self._waiting.append((order, key))
                 continue
             self.forget(*key)
@@ -485,7 +493,8 @@ class RequestSender:
         return QuorumLost(f"{waited} The call was not proposed. {advice}")
 
 
-#: Longest time without an acknowledgement of a received reply, when no later call carries it.
+#: The time after which a reply is acknowledged by a command of its own, if no later call has carried the
+#: acknowledgement.
 ACKNOWLEDGE_INTERVAL_S = 0.5
 
 
@@ -493,7 +502,8 @@ class ClientSession:
     """This process's session in one ensemble. ``id`` is None until the log has opened it.
 
     Any thread may number and acknowledge. There is no lock, only steps that are atomic by themselves: the garbage
-    collector may run in between, and with it code of users that makes a call and waits for it.
+    collector may run a user's finalizer between any two steps, and a finalizer that makes a call would deadlock on a
+    lock.
     """
 
     def __init__(self, requests: RequestSender, config: Config, *, nonce: int, description: str, now_s: float) -> None:
@@ -508,7 +518,7 @@ class ClientSession:
         self._acknowledge_at_s: float | None = None
         self._keep_alive_at_s = now_s
         self._keep_alive_interval_s = config.session_ttl_s / 10
-        #: The rest of the TTL is for the leader's judgement and its way through the log.
+        #: The lease is shorter than the TTL: the leader needs the rest to notice the expiry and to log it.
         self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
         #: The lease was renewed at this moment or later.
         self._kept_at_s = now_s
@@ -516,8 +526,9 @@ class ClientSession:
     def open(self, now_s: float) -> None:
         """Request the session. Its number comes with the reply to (0, nonce), for ``opened``.
 
-        What a killed process held is free again within the TTL. So a living one that is silent, perhaps because it
-        blocks its own interpreter, keeps its session for the lease less one keepalive interval.
+        The locks of a killed process are free again within the TTL. The ensemble cannot tell it from a live process
+        that is silent, for example because it holds the GIL. Such a process is sure of its session only for the lease
+        less one keepalive interval.
         """
         opening = OpenSession(int(self.lease_s * 1e9), self._description)
         self._kept_at_s = now_s
@@ -534,8 +545,8 @@ class ClientSession:
     def entry(self, command: Command, *, readonly: bool = False) -> Entry:
         """Number a command. Submit the entry to the session's request sender.
 
-        Its reply must be acknowledged. Reads have numbers of their own, downwards: they never enter the log, and would
-        leave gaps in the ranges that it acknowledges.
+        Its reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and would
+        otherwise leave gaps in the acknowledged ranges.
         """
         if self.id is None:
             raise RuntimeError("the session is not open yet")
@@ -545,7 +556,7 @@ class ClientSession:
         return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded)
 
     def _take_acknowledgements(self) -> Acks:
-        self._acknowledge_at_s = None  # First, or one that another thread adds meanwhile might have no time.
+        self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
         if not self._unacknowledged:
             return ()
         taken = []
@@ -582,12 +593,12 @@ class ClientSession:
         return self.id is not None and now_s - self._kept_at_s > self.lease_s
 
     def tick(self, now_s: float) -> None:
-        """Send keepalives, and acknowledge replies if no call has carried that in time."""
+        """Send keepalives, and acknowledge replies if no call has carried their acknowledgements in time."""
         is_late = self.id is not None and now_s - self._kept_at_s > 2 * self._keep_alive_interval_s
         self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
             return
-        for acks in self._requests.take_unheard(self.id):
+        for acks in self._requests.take_lost_acks(self.id):
             self._unacknowledged.extend(acks)
             if self._acknowledge_at_s is None:
                 self._acknowledge_at_s = now_s + ACKNOWLEDGE_INTERVAL_S

@@ -1,8 +1,8 @@
 """``ObjectRef``s as a way to wait for a call. The call itself goes through this process's session, like any other.
 
 A ref comes from the gateway (``client.gateway``), and Ray tells this process how it ended: resolved, cancelled or
-dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: one that is
-answered before ``.remote()`` returns, and a driver's call that cannot wait.
+dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: a call that
+is answered before ``.remote()`` returns, and a driver's call of a method that cannot park.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ _TAKES = int(MethodFlag.TAKES)
 _CANCELLABLE = PARKS | _TAKES
 #: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003
-#: The same for an acquire, whose caller can do little without the grant. The gateway adds a tenth to a wait this long.
+#: An acquire waits longer, since its caller can do little without the grant. After a wait this long, the detour through
+#: the gateway adds only a tenth.
 _WAIT_FOR_GRANT_S = 0.02
-#: Larger results would hold up the client's loop, since Ray copies them several times.
+#: A result of this size is given to Ray off the client's loop, since Ray copies it several times.
 _LARGE_BYTES = 1 << 20
 
-#: Errors of a ref whose readers do not know what the call was granted.
+#: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
 _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
-#: Ray's errors that are a call's result, or come from unpickling it here. Some are also ``_UNSEEN``, which decides.
+#: These errors of Ray are the call's own result, or come from unpickling the result here. An error that is also in
+#: ``_UNSEEN`` counts as unseen.
 _SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
 
 
@@ -46,7 +48,7 @@ def start_for_ref(
 ) -> ray.ObjectRef[Any]:
     """Start a call, once the refs among its ``arguments`` have values, and return the ref for its result.
 
-    ``handles`` keep the objects that it uses alive until then.
+    ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
     """
     client = attachment.client
     window = client.windows[call.flags & PARKS]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.caller import IDLE_LOOKS, Caller
+from concoord_ray.client.caller import IDLE_TICKS, Caller
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.errors import (
     CallCancelled,
@@ -120,11 +120,11 @@ def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Proce
     process.caller.tasks["t"] = 0
     process.look(10)
     process.running.clear()
-    process.look(IDLE_LOOKS - 1)
+    process.look(IDLE_TICKS - 1)
     process.running.add("t")
     process.look()
     process.running.clear()
-    process.look(IDLE_LOOKS - 1)
+    process.look(IDLE_TICKS - 1)
     assert process.commands() == []
     process.look()
     assert process.commands() == [(1, EndTask("t"))]
