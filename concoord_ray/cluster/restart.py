@@ -235,7 +235,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
             f"3.{sys.version_info.minor}; its log holds compiled code. Start the ensemble with the Python that it had. "
             f"To change it, call backup() there, and recover(source=...) here."
         )
-    size, nodes, missing = put_together(manifest, [(node, kept) for node, kept in finds if kept.ensemble == ensemble])
+    size, nodes, missing = put_together([manifest.view], [each for each in finds if each[1].ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
     return Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view), lack or missing
@@ -251,11 +251,16 @@ class RestartPlan(NamedTuple):
     lack: str
 
 
-def put_together(manifest: Manifest, finds: Finds) -> RestartPlan:
-    """Make a restart plan from what the nodes have of one ensemble."""
+def put_together(known: Collection[View], finds: Finds, present: Mapping[int, str] | None = None) -> RestartPlan:
+    """Make a restart plan from the nodes' data of one ensemble, and from at least one ``known`` view of it.
+
+    ``present`` has the node of each index, if the members are running. An index stays there unless another node has
+    better data.
+    """
     there = dict(sorted(finds, key=lambda find: find[0]))
-    views = _views(manifest, there.values())
-    nodes = {index: _best_node(index, views[-1], there) for index in sorted(_indices(there.values()))}
+    views = _views(known, there.values())
+    indices = sorted(_indices(there.values()))
+    nodes = {index: _best_node(index, views[-1], there, (present or {}).get(index)) for index in indices}
     lack = _lack(views, there, nodes)
     elsewhere = [
         (slot, index, node)
@@ -292,10 +297,10 @@ def _indices(kept: Iterable[NodeData]) -> set[int]:
     return {index for each in kept for index in (*each.acceptors, *each.replicas)}
 
 
-def _views(manifest: Manifest, kept: Collection[NodeData]) -> list[View]:
+def _views(known: Collection[View], kept: Collection[NodeData]) -> list[View]:
     """Return all known views by epoch; the last may only have been proposed."""
     votes = _all_votes(kept)
-    views = {view.epoch: view for view in (manifest.view, *(view for each in votes for view in each.joined))}
+    views = {view.epoch: view for view in (*known, *(view for each in votes for view in each.joined))}
     following = [each for one in votes for each in one.proposed if each.view.epoch > max(views)]
     if following:
         newest = max(following, key=lambda each: (each.view.epoch, each.ballot)).view
@@ -303,7 +308,7 @@ def _views(manifest: Manifest, kept: Collection[NodeData]) -> list[View]:
     return [views[epoch] for epoch in sorted(views)]
 
 
-def _best_node(index: int, newest: View, there: Mapping[str, NodeData]) -> str:
+def _best_node(index: int, newest: View, there: Mapping[str, NodeData], present: str | None) -> str:
     """Return the node with the best data of an index, judged by itself.
 
     Several nodes may be equally good, because they share a disk. Then indices are spread over them.
@@ -317,7 +322,7 @@ def _best_node(index: int, newest: View, there: Mapping[str, NodeData]) -> str:
             else:
                 worth[node] = (epoch, votes.commit, slot)
     nodes = [node for node in worth if worth[node] == max(worth.values())]
-    return nodes[position_of(index) % len(nodes)]
+    return present if present in nodes else nodes[position_of(index) % len(nodes)]
 
 
 def _epoch_of(index: int, votes: Votes, newest: View) -> int:
@@ -373,47 +378,51 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
     reports = actors.describe(plan, layout.members(plan.config)).reports.values()
     if any(report.is_leader for report in reports):
         return {}
-    return homes_of(layout.nodes, reports, {node: kept for node, kept in finds if kept.ensemble == plan.ensemble})
+    return _moves_to_data(layout.nodes, reports, {node: kept for node, kept in finds if kept.ensemble == plan.ensemble})
 
 
-def homes_of(
-    nodes: Mapping[int, str], reports: Collection[MemberReport], there: Mapping[str, NodeData]
+def _moves_to_data(
+    present: Mapping[int, str], reports: Collection[MemberReport], idle: Mapping[str, NodeData]
 ) -> dict[int, str]:
-    """See ``find_homes``. ``nodes`` says where each index is now; a scan shows only data that are not open."""
-    replicas = [report for report in reports if report.member.role is Role.REPLICA]
-    reached = max((max(report.applied_slot, report.durable_slot) for report in replicas), default=0)
-    saved = [
-        (slot, node == nodes[index], index, node)
-        for node, kept in there.items()
-        for index, slot in kept.replicas.items()
-        if index in nodes and slot > reached
-    ]
-    views = {report.view for report in reports if report.view is not None}
-    views.update(view for votes in _all_votes(there.values()) for view in votes.joined)
-    begin = max(saved)[0] if saved else reached
-    first = max((view.epoch for view in views if view.first_slot <= begin), default=0)
-    needed = [view for view in views if view.epoch >= first]
-    named = {member for view in needed for member in view.acceptors}
-    voting = {report.member for report in reports} & named
+    """Return the indices that ``put_together`` starts on other nodes than their ``present`` ones, with those nodes.
 
-    def has_majorities(without: int | None) -> bool:
-        return all(sum(a in voting and a.index != without for a in view.acceptors) >= view.quorum for view in needed)
+    Nothing moves if the data on the present nodes suffice, or if those on the planned nodes would not suffice either.
+    """
+    there = _with_running_members(idle, present, reports)
+    known = [report.view for report in reports if report.view is not None]
+    known += [kept.manifest.view for kept in idle.values() if kept.manifest is not None]
+    if not known or not _lack(_views(known, there.values()), there, {i: n for i, n in present.items() if n}):
+        return {}
+    planned = put_together(known, list(there.items()), present)
+    moves = {index: node for index, node in planned.nodes.items() if node and node != present.get(index, node)}
+    return {} if planned.lack else moves
 
-    if has_majorities(None):
-        silent = {index for view in needed for index in view.replicas} - {report.member.index for report in replicas}
-        all_said = not any(nodes.get(index) for index in silent)  # Otherwise one of these may have the state.
-        useful = sorted(each for each in saved if all_said and has_majorities(each[2]))
-        homes = {index: node for _, _, index, node in useful[-1:]}
-    else:
-        absent = nodes.keys() - {member.index for member in voting}
-        copies = [
-            (votes.epoch, votes.commit, node == nodes[index], index, node)
-            for node, kept in there.items()
-            for index, votes in kept.acceptors.items()
-            if index in absent and votes is not None and Member(Role.ACCEPTOR, index, votes.incarnation) in named
-        ]
-        homes = {index: node for _, _, _, index, node in sorted(copies)}
-    return {index: node for index, node in homes.items() if node != nodes[index]}
+
+def _with_running_members(
+    idle: Mapping[str, NodeData], present: Mapping[int, str], reports: Collection[MemberReport]
+) -> dict[str, NodeData]:
+    """Add the data that running members report to the ``idle`` data. A scan cannot read directories that are open.
+
+    A replica that has a node but does not answer may have a snapshot, so it counts as if it had one that suffices.
+    """
+    acceptors = {node: dict(idle[node].acceptors) if node in idle else {} for node in {*idle, *present.values()} - {""}}
+    replicas = {node: dict(idle[node].replicas) if node in idle else {} for node in acceptors}
+    dropped_below = max((each.dropped_below for each in (*reports, *_all_votes(idle.values()))), default=0)
+    slots = {index: dropped_below for report in reports if report.view is not None for index in report.view.replicas}
+    for report in reports:
+        member, view = report.member, report.view
+        if member.role is Role.REPLICA:
+            slots[member.index] = max(report.applied_slot, report.durable_slot)
+        elif member.role is Role.ACCEPTOR and (node := present.get(member.index)):
+            joined = (view,) if view is not None and member in view.acceptors else ()
+            # No copy of its data has more commits than the running acceptor.
+            acceptors[node][member.index] = Votes(
+                member.incarnation, sys.maxsize, None, joined, (), report.dropped_below
+            )
+    for index, slot in slots.items():
+        if node := present.get(index):
+            replicas[node][index] = slot
+    return {node: NodeData("", acceptors[node], replicas[node], may_have_begun=True) for node in acceptors}
 
 
 def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:

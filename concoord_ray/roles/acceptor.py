@@ -135,7 +135,7 @@ class AcceptorRole:
 
     def report(self, report: MemberReport) -> MemberReport:
         """See ``NodeOwner``."""
-        return msgspec.structs.replace(report, view=self._core.view)
+        return msgspec.structs.replace(report, view=self._core.view, dropped_below=self._core.truncated_below)
 
 
 class _Submission(msgspec.Struct, frozen=True):

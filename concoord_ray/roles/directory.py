@@ -100,6 +100,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: Replicas: why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
     unsaved: str = ""
     tried_slot: int = 0
+    #: Acceptors: they have dropped their votes for the slots below this one.
+    dropped_below: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -17,7 +17,7 @@ from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
     find_data,
-    homes_of,
+    _moves_to_data,
     judge,
     next_generation,
     scan_disk,
@@ -194,9 +194,9 @@ def test_find_data_waits_a_while_for_directories_in_use(disk: Disk, tmp_path: Pa
         find_data(str(tmp_path), NAME, until_s=0.0)
 
 
-def runs(index: int, run_id: int = 1, view: View | None = FIRST) -> MemberReport:
+def runs(index: int, run_id: int = 1, view: View | None = FIRST, dropped_below: int = 0) -> MemberReport:
     """Return the report of a live acceptor."""
-    return MemberReport(acceptor(index, run_id), Address("h", 1), "n", 1, view)
+    return MemberReport(acceptor(index, run_id), Address("h", 1), "n", 1, view, dropped_below=dropped_below)
 
 
 def replicates(index: int, applied_slot: int) -> MemberReport:
@@ -214,24 +214,27 @@ def test_acceptors_return_to_their_data_if_there_is_no_majority_without(disk: Di
         return {f"n{i}": msgspec.structs.replace(kept, acceptors={i: kept.acceptors[i]}, replicas={}) for i in indices}
 
     newborn = [runs(index, run_id=2) for index in range(3)]
-    assert homes_of(AWAY, newborn, idle(0, 1, 2)) == {0: "n0", 1: "n1", 2: "n2"}
-    assert homes_of(AWAY, [runs(0), *newborn[1:]], idle(0, 1, 2)) == {1: "n1", 2: "n2"}, "a voter stays"
-    assert homes_of({0: "x", 1: "", 2: ""}, [runs(0)], idle(1)) == {1: "n1"}
-    assert not homes_of(AWAY, [runs(0), runs(1), newborn[2]], idle(2)), "a majority votes"
-    assert not homes_of(AWAY, [], {"a": kept, "x": kept, "z": kept}), "they are starting, on a shared disk"
-    assert not homes_of(AWAY, [], {}), "nothing is known"
+    assert _moves_to_data(AWAY, newborn, idle(0, 1, 2)) == {0: "n0", 1: "n1", 2: "n2"}
+    assert _moves_to_data(AWAY, [runs(0), *newborn[1:]], idle(0, 1, 2)) == {1: "n1", 2: "n2"}, "a voter stays"
+    assert _moves_to_data({0: "x", 1: "", 2: ""}, [runs(0)], idle(1)) == {1: "n1"}
+    assert not _moves_to_data(AWAY, [runs(0), runs(1), newborn[2]], idle(2)), "a majority votes"
+    assert not _moves_to_data(AWAY, [], {"a": kept, "x": kept, "z": kept}), "they are starting, on a shared disk"
+    assert not _moves_to_data(AWAY, [], {}), "nothing is known"
     later = View(5, tuple(acceptor(index, 2) for index in range(3)), (0, 1, 2), 900)
-    assert not homes_of(AWAY, [runs(0, 2, later), replicates(0, 900)], idle(0, 1, 2)), "they were replaced long ago"
+    assert not _moves_to_data(AWAY, [runs(0, 2, later), replicates(0, 900)], idle(0, 1, 2)), (
+        "they were replaced long ago"
+    )
 
 
 def test_a_replica_returns_to_the_only_snapshot(disk: Disk) -> None:
     ((_, kept),) = finds(disk)
-    voting, empty = [runs(index) for index in range(3)], [replicates(index, 0) for index in range(3)]
+    voting, empty = [runs(index, dropped_below=500) for index in range(3)], [replicates(index, 0) for index in range(3)]
     idle = {"n": msgspec.structs.replace(kept, acceptors={}, replicas={0: 500})}
-    assert homes_of(AWAY, [*voting, *empty], idle) == {0: "n"}
-    assert not homes_of(AWAY, [*voting[:2], *empty], idle), "its acceptor is needed where it is"
-    assert not homes_of(AWAY, [*voting, *empty[:2], replicates(2, 500)], idle)
-    assert not homes_of(AWAY, [*voting, empty[0]], idle), "the others may have it"
+    assert _moves_to_data(AWAY, [*voting, *empty], idle) == {0: "n"}
+    assert not _moves_to_data(AWAY, [*voting[:2], *empty], idle), "its acceptor is needed where it is"
+    assert not _moves_to_data(AWAY, [*voting, *empty[:2], replicates(2, 500)], idle)
+    assert not _moves_to_data(AWAY, [*voting, empty[0]], idle), "the others may have it"
+    assert not _moves_to_data(AWAY, [*map(runs, range(3)), *empty], idle), "the acceptors have the whole log"
 
 
 class Nodes:
