@@ -50,6 +50,7 @@ from concoord_ray.config import Config
 from concoord_ray.disk.durable import Manifest, Votes, read_votes
 from concoord_ray.disk.files import (
     HAS_BEGUN,
+    OtherFormat,
     directory_of,
     is_locked,
     is_seed,
@@ -94,6 +95,8 @@ class NodeData(msgspec.Struct, frozen=True):
     in_use: tuple[str, ...] = ()
     #: By path, what is wrong with data that are not used.
     faults: dict[str, str] = {}
+    #: Why this version of concoord_ray does not read the data; empty if it does.
+    other_format: str = ""
 
     @property
     def manifest(self) -> Manifest | None:
@@ -136,7 +139,7 @@ def find_data(storage: str, name: str, until_s: float) -> Run | None:
     Raises ConfigurationError:
 
     - if there are two ensembles, and neither was recovered from the other;
-    - if another version of Python wrote the data;
+    - if the data have another format, or another version of Python wrote them;
     - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
       more;
     - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
@@ -202,12 +205,12 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     """Return the run to begin, None if there are no data; and what is missing for it to go on, empty if nothing is."""
     manifests = {kept.ensemble: kept.manifest for _, kept in finds if kept.manifest is not None}
     unknown = {kept.ensemble: kept for _, kept in finds if kept.may_have_begun and kept.ensemble not in manifests}
-    for ensemble, kept in unknown.items():
-        if any(votes is not None and votes.joined for votes in kept.acceptors.values()):
+    for _, kept in finds:
+        if kept.other_format:
             raise ConfigurationError(
-                f"An earlier version of concoord_ray wrote {directory_of(storage, name, ensemble)}, and only that "
-                f"version can start from it: call backup() there, move the directory elsewhere on every node, and call "
-                f"recover(source=...) here."
+                f"The ensemble {name!r} does not start: {kept.other_format} Nothing was changed. To begin without these "
+                f"data, move {directory_of(storage, name, kept.ensemble)} out of {Path(storage, name)} on every node, "
+                f"or give another storage=."
             )
     for ensemble, manifest in manifests.items():
         if manifest.ensemble != ensemble:
@@ -229,7 +232,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
             f"{', '.join(sorted(manifests))}. Move all but one of these directories elsewhere, on every node."
         )
     ((ensemble, manifest),) = manifests.items()
-    if manifest.python not in (0, sys.version_info.minor):
+    if manifest.python != sys.version_info.minor:
         raise ConfigurationError(
             f"{directory_of(storage, name, ensemble)} was written by Python 3.{manifest.python}, and this is "
             f"3.{sys.version_info.minor}; its log holds compiled code. Start the ensemble with the Python that it had. "
@@ -531,6 +534,12 @@ class _DataReader:
 
     def kept(self) -> NodeData:
         """Return the ensemble's data on this node."""
+        try:
+            return self._read_members()
+        except OtherFormat as error:
+            return NodeData(self._directory.name, {}, {}, may_have_begun=True, other_format=str(error))
+
+    def _read_members(self) -> NodeData:
         names = {path.name: _MEMBER.fullmatch(path.name) for path in self._directory.iterdir()}
         members = sorted({(found[1], int(found[2])) for found in names.values() if found is not None})
         acceptors: dict[int, Votes | None] = {}
@@ -561,6 +570,8 @@ class _DataReader:
             return [None]
         try:
             votes = read_votes(directory)
+        except OtherFormat:
+            raise
         except StorageError as error:
             if not self._is_in_use(directory):  # Otherwise it was opened just now.
                 self._faults[str(directory)] = str(error)
@@ -575,6 +586,8 @@ class _DataReader:
             for path in newest_first(directory):
                 try:
                     verify_snapshot(path, self._until_s)
+                except OtherFormat:
+                    raise
                 except StorageError as error:
                     self._faults[str(path)] = str(error)
                     if not isinstance(error, StorageCorrupt):  # The replica will not look further either.

@@ -37,7 +37,10 @@ from typing import Any, NamedTuple, Union
 import msgspec
 
 from concoord_ray.disk.files import (
+    FILE_FORMAT,
+    MAGIC,
     DirectoryLock,
+    check_format,
     is_locked,
     machine_faults,
     make_directory,
@@ -66,7 +69,8 @@ _PURGED_BYTES = 1 << 20
 _KEPT_ASIDE = 8
 
 WATERMARK_FILE = "watermark"
-_NUMBER = struct.Struct(">Q")
+#: The beginning of a watermark: magic, the format of the whole directory, and the number of the last commit.
+_MARK = struct.Struct(">8sHQ")
 _CHECKSUM_BYTES = 8
 _64_BITS = (1 << 64) - 1
 _EMPTY_HASH = blake2b(digest_size=_CHECKSUM_BYTES)
@@ -583,9 +587,9 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     #: The view of epoch 0.
     view: View
     #: The ensembles that it was recovered in place of: a restart ignores their data, readable or not.
-    replaced: tuple[str, ...] = ()
-    #: The minor version of the Python (11 of 3.11) whose compiled code is in the log; 0 if it was not recorded.
-    python: int = 0
+    replaced: tuple[str, ...]
+    #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
+    python: int
 
 
 class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
@@ -707,19 +711,21 @@ class WatermarkRecord(NamedTuple):
 
 
 def read_watermark(directory: Path) -> WatermarkRecord | None:
-    """Return what the watermark says, None if there is none. Raise ``StorageCorrupt`` if it is damaged."""
+    """Return what the watermark says, None if there is none. Raises ``StorageCorrupt`` or ``OtherFormat``."""
     path = directory / WATERMARK_FILE
     try:
         data = path.read_bytes()
     except FileNotFoundError:
         return None
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    if len(content) <= _NUMBER.size or _hash(content) != checksum:
+    if len(content) <= _MARK.size or _hash(content) != checksum:
         raise StorageCorrupt(
             f"{path}: its {len(data)} bytes are not a valid watermark (commit number, member, checksum)."
         )
+    magic, version, commit = _MARK.unpack_from(content)
+    check_format(path, magic, version)
     try:
-        return WatermarkRecord(_NUMBER.unpack_from(content)[0], _decode_identity(content[_NUMBER.size :]))
+        return WatermarkRecord(commit, _decode_identity(content[_MARK.size :]))
     except msgspec.MsgspecError as error:
         raise StorageCorrupt(f"{path}: its member record cannot be decoded: {error}") from error
 
@@ -762,7 +768,7 @@ class Watermark:
 
 
 def _encode_watermark(commit: int, identity: bytes) -> bytes:
-    content = _NUMBER.pack(commit) + identity
+    content = _MARK.pack(MAGIC, FILE_FORMAT, commit) + identity
     return content + _hash(content)
 
 

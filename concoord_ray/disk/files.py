@@ -51,7 +51,9 @@ _PATIENCE_S = 2.0
 _LOOK_AGAIN_S = 0.1
 
 
-_MAGIC = b"concoord"
+#: The first bytes of snapshot files and watermarks. Development versions wrote others, so their format numbers cannot
+#: be mistaken for those of releases.
+MAGIC = b"CONCOORD"
 FILE_FORMAT = 1
 #: Magic, format and length of the header. Then follow the checksum of these and the header, and the header itself.
 _PREAMBLE = struct.Struct(">8sHH")
@@ -63,6 +65,18 @@ _SEED = "seed-"
 #: The end of the name of files that are set aside, and how many of them are kept.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
+
+
+class OtherFormat(StorageError):
+    """A file is undamaged, but this version of concoord_ray does not read its format. Nothing was changed."""
+
+
+def check_format(path: Path, magic: bytes, version: int) -> None:
+    """Raise ``OtherFormat`` unless this version reads the file. The caller has verified the checksum of both fields."""
+    if magic != MAGIC:
+        raise OtherFormat(f"{path} was written by a development version of concoord_ray, whose data no release reads.")
+    if version != FILE_FORMAT:
+        raise OtherFormat(f"{path} is of format {version}, not {FILE_FORMAT}: read it with the version that wrote it.")
 
 
 @contextmanager
@@ -283,7 +297,7 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
     pieces = [data] if isinstance(data, bytes) else data.pieces
     digest = _digest(pieces, _DIGEST_BYTES)
     encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), digest))
-    preamble = _PREAMBLE.pack(_MAGIC, FILE_FORMAT, len(encoded))
+    preamble = _PREAMBLE.pack(MAGIC, FILE_FORMAT, len(encoded))
     checksum = _digest((preamble, encoded), _CHECKSUM_BYTES)
     with machine_faults(path):
         replace_file(path, _blocks((preamble, checksum, encoded, *pieces)))
@@ -353,14 +367,13 @@ def is_seed(path: Path) -> bool:
 
 def _read_header(path: Path, file: BinaryIO) -> FileHeader:
     preamble = file.read(_PREAMBLE.size)
-    if len(preamble) < _PREAMBLE.size or not preamble.startswith(_MAGIC):
+    if len(preamble) < _PREAMBLE.size or not preamble.upper().startswith(MAGIC):
         raise _corrupt(path, "it does not start with a snapshot header")
-    _, version, header_bytes = _PREAMBLE.unpack(preamble)
+    magic, version, header_bytes = _PREAMBLE.unpack(preamble)
     checksum, encoded = file.read(_CHECKSUM_BYTES), file.read(header_bytes)
     if _digest((preamble, encoded), _CHECKSUM_BYTES) != checksum:
         raise _corrupt(path, "its header does not match the header's checksum")
-    if version != FILE_FORMAT:
-        raise StorageError(f"{path} is of format {version}, not {FILE_FORMAT}: read it with the version that wrote it.")
+    check_format(path, magic, version)
     header = _decode(encoded)
     length_bytes = path.stat().st_size - file.tell()
     if length_bytes != header.length_bytes:

@@ -43,7 +43,9 @@ from concoord_ray.paxos.messages import Member
 
 
 #: Increase it with every change to frames, handshake or messages: peers of different versions refuse each other.
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 1
+#: Part of every proof. Development versions lacked it, so none of them passes for a release of the same number.
+_PROOF_DOMAIN = "concoord_ray release"
 
 #: For example "3.11": pickled code and values cannot be exchanged between Python minor versions.
 PYTHON_MINOR = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -391,7 +393,7 @@ def checked_secret(secret: bytes) -> bytes:
 
 def _proof(secret: bytes, label: str, transcript: _Transcript) -> bytes:
     # MessagePack writes each part with its length, so different tuples never give the same bytes.
-    return hmac.digest(secret, _encode((label, PROTOCOL_VERSION, transcript)), "sha256")
+    return hmac.digest(secret, _encode((_PROOF_DOMAIN, label, PROTOCOL_VERSION, transcript)), "sha256")
 
 
 def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:

@@ -83,14 +83,21 @@ def test_judge_reports_a_replica_whose_acceptor_was_deleted(tmp_path: Path) -> N
     assert judge(str(tmp_path), NAME, finds(disk)) == (None, ""), "an acceptor that has answered nothing"
 
 
-def test_judge_refuses_data_of_an_earlier_version(tmp_path: Path) -> None:
-    """There, acceptors had no manifests of their own."""
+@pytest.mark.parametrize("role", [Role.ACCEPTOR, Role.REPLICA])
+def test_data_of_a_development_version_are_refused_and_left_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: Scans, role: Role
+) -> None:
     disk = Disk(tmp_path)
-    directory = disk.directory(Role.ACCEPTOR, 0)
-    with opened(directory, ensemble=ENSEMBLE) as data:
-        data.append([Joined(FIRST)])
-    with pytest.raises(ConfigurationError, match=f"earlier version of concoord_ray wrote {directory.parent}, and only"):
-        judge(str(tmp_path), NAME, finds(disk))
+    with monkeypatch.context() as earlier:
+        for module in ("files", "durable"):
+            earlier.setattr(f"concoord_ray.disk.{module}.MAGIC", b"concoord")
+        earlier.setattr("concoord_ray.disk.durable.check_format", lambda *_: None)
+        directory = disk.vote(0, FIRST) if role is Role.ACCEPTOR else disk.save(0, 50)
+    before = {path: path.read_bytes() for path in directory.iterdir()}
+    answers.left += [scan(disk)]
+    with pytest.raises(ConfigurationError, match=r"a development version .* no release reads"):
+        find_data(str(tmp_path), NAME, until_s=math.inf)
+    assert {path: path.read_bytes() for path in directory.iterdir()} == before
 
 
 def test_judge_refuses_data_of_another_python_without_any_snapshot(tmp_path: Path) -> None:

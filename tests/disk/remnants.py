@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -31,7 +32,7 @@ FIRST = view(0, (0, 1, 2))
 
 def manifest(storage: Path, ensemble: str = ENSEMBLE, generation: int = 0, first: View = FIRST) -> Manifest:
     config = msgspec.msgpack.encode(Config(storage=str(storage)))
-    return Manifest(NAME, ensemble, b"s" * 32, config, generation, first)
+    return Manifest(NAME, ensemble, b"s" * 32, config, generation, first, (), sys.version_info.minor)
 
 
 def proposed(following: View) -> Accepted:

@@ -250,6 +250,5 @@ def test_no_snapshot_counts_if_the_newest_has_another_format(disk: Disk, monkeyp
         disk.save(0, 9)
     disk.save(0, 5)
     kept = scanned(disk)
-    assert kept.replicas == {0: NO_SNAPSHOT}
-    (fault,) = kept.faults.values()
-    assert "is of format 2" in fault
+    assert not kept.replicas
+    assert "is of format 2" in kept.other_format
