@@ -20,7 +20,7 @@ MAX_MEMBERS = 99
 #: The largest number in a message between members.
 _MAX_INT = (1 << 63) - 1
 
-#: Times that must be at least this many times another, and what would happen otherwise.
+#: Each row says: this setting must be at least so many times that setting, or else this would happen.
 _NOT_BELOW = (
     ("session_ttl_s", 4, "heartbeat_interval_s", "live clients would expire"),
     ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
@@ -55,7 +55,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     disk_retry_s: float = 5.0
 
     # Logs.
-    #: The place to which every member also sends its log: "host:port" of a ``concoord logdaemon``; empty for nowhere.
+    #: The "host:port" of a ``concoord logdaemon`` to which every member also sends its log; empty for none.
     log_to: str = ""
     #: "DEBUG", "INFO", ...; empty for CONCOORD_LOG_LEVEL of each node, or WARNING if that is not set.
     log_level: str = ""
@@ -63,9 +63,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # Silence. A closed connection causes suspicion at once; these are for members and processes that hang.
     #: Interval at which a leader shows that it lives.
     heartbeat_interval_s: float = 0.1
-    #: Silence of a leader before another replica takes over: this time to twice this time, drawn at random.
+    #: Another replica takes over when the leader has been silent for a random time between this and twice this.
     election_timeout_s: float = 1.5
-    #: Silence of a process before it loses its locks and all else that it holds.
+    #: A process that has been silent for so long loses its locks and all else that it holds.
     session_ttl_s: float = 10.0
     #: Time without a leader before a call fails with QuorumLost.
     quorum_timeout_s: float = 15.0
@@ -77,9 +77,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.
     max_frame_bytes: int = 64 << 20
-    #: Unfinished calls of one process: of those that may wait for long, and of all others, each.
+    #: Unfinished calls of one process. Calls that may wait for long and all other calls are counted separately.
     max_calls_per_process: int = 100_000
-    #: Size of the arguments of one process's unfinished calls, of each kind.
+    #: Size of the arguments of one process's unfinished calls, counted separately in the same way.
     max_bytes_per_process: int = 256 << 20
     #: Clients and gateways that one member serves.
     max_client_connections: int = 20_000
@@ -87,7 +87,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_queued_commands: int = 100_000
 
     # The log.
-    #: Slots that every replica has executed, before they are dropped from the log together.
+    #: Slots that every replica has executed are dropped from the log in steps of this many.
     truncate_slots: int = 4096
     #: Commands wait while the part of the log that some replica still needs is longer than this.
     max_log_bytes: int = 256 << 20

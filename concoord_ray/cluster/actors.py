@@ -339,9 +339,9 @@ class RoleActor:
         """
         if self._role is None:
             return msgspec.msgpack.encode(self._fault)
-        if self._role.node.fault is not None:
-            return msgspec.msgpack.encode(str(self._role.node.fault))
-        return msgspec.msgpack.encode(self._role.node.own_report())
+        if self._role.participant.fault is not None:
+            return msgspec.msgpack.encode(str(self._role.participant.fault))
+        return msgspec.msgpack.encode(self._role.participant.own_report())
 
     @ray.method(concurrency_group=_STATUS)
     async def log_to(self, where: str, level: str = "INFO") -> None:
@@ -361,9 +361,9 @@ class RoleActor:
         """
         if self._role is None:
             return
-        node = self._role.node
+        participant = self._role.participant
         asyncio.get_running_loop().call_later(
-            _KILLED_WITHIN_S, exit_broken, node.me, RuntimeError("it has left, and was not killed")
+            _KILLED_WITHIN_S, exit_broken, participant.me, RuntimeError("it has left, and was not killed")
         )
         await self._role.stop()
 

@@ -51,12 +51,12 @@ from concoord_ray.disk.durable import Manifest, Votes, read_votes
 from concoord_ray.disk.files import (
     HAS_BEGUN,
     OtherFormat,
+    directories_of,
     directory_of,
     is_locked,
     is_seed,
     machine_faults,
     newest_first,
-    places_of,
     slot_of,
     verify_snapshot,
 )
@@ -104,7 +104,7 @@ class NodeData(msgspec.Struct, frozen=True):
         return next((votes.manifest for votes in self.acceptors.values() if votes and votes.manifest), None)
 
 
-#: What each node has, with the node's id.
+#: The data that a scan has found, each with the id of its node.
 Finds = Sequence[tuple[str, NodeData]]
 
 
@@ -117,24 +117,24 @@ class DiskScan(NamedTuple):
 
     @property
     def in_use(self) -> list[str]:
-        """The directories that other processes have."""
-        return sorted({directory for _, kept in self.finds for directory in kept.in_use})
+        """The directories that other processes have open."""
+        return sorted({directory for _, data in self.finds for directory in data.in_use})
 
     @property
     def faults(self) -> dict[str, str]:
         """By path, what is wrong with damaged data."""
-        return {path: fault for _, kept in self.finds for path, fault in sorted(kept.faults.items())}
+        return {path: fault for _, data in self.finds for path, fault in sorted(data.faults.items())}
 
     @property
     def lacks_only_damaged_data(self) -> bool:
         """Whether only damaged data are missing: no other node is known to have more."""
-        ensembles = {kept.ensemble for _, kept in self.finds if kept.may_have_begun}
-        are_complete = (is_complete([kept for _, kept in self.finds if kept.ensemble == each]) for each in ensembles)
+        ensembles = {data.ensemble for _, data in self.finds if data.may_have_begun}
+        are_complete = (is_complete([data for _, data in self.finds if data.ensemble == each]) for each in ensembles)
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
 def find_data(storage: str, name: str, until_s: float) -> Run | None:
-    """Return the run that goes on from the nodes' data of ``name``; None if there are none, or others have begun one.
+    """Plan a start from the nodes' data of ``name``. Return None if there are none, or another process has started it.
 
     Raises ConfigurationError:
 
@@ -187,9 +187,9 @@ def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
         "from a backup with recover(source=...)"
     )
     snapshots = [
-        (slot, node, directory_of(storage, name, kept.ensemble) / f"{Role.REPLICA}-{index}/snapshot-{slot:020}")
-        for node, kept in found.finds
-        for index, slot in kept.replicas.items()
+        (slot, node, directory_of(storage, name, data.ensemble) / f"{Role.REPLICA}-{index}/snapshot-{slot:020}")
+        for node, data in found.finds
+        for index, slot in data.replicas.items()
         if slot != NO_SNAPSHOT
     ]
     if snapshots:
@@ -202,14 +202,14 @@ def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
 
 
 def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
-    """Return the run to begin, None if there are no data; and what is missing for it to go on, empty if nothing is."""
-    manifests = {kept.ensemble: kept.manifest for _, kept in finds if kept.manifest is not None}
-    unknown = {kept.ensemble: kept for _, kept in finds if kept.may_have_begun and kept.ensemble not in manifests}
-    for _, kept in finds:
-        if kept.other_format:
+    """Return the run to start (None if there are no data), and a text that says which data it lacks (empty if none)."""
+    manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
+    unknown = {data.ensemble: data for _, data in finds if data.may_have_begun and data.ensemble not in manifests}
+    for _, data in finds:
+        if data.other_format:
             raise ConfigurationError(
-                f"The ensemble {name!r} does not start: {kept.other_format} Nothing was changed. To begin without these "
-                f"data, move {directory_of(storage, name, kept.ensemble)} out of {Path(storage, name)} on every node, "
+                f"The ensemble {name!r} does not start: {data.other_format} Nothing was changed. To begin without "
+                f"them, move {directory_of(storage, name, data.ensemble)} out of {Path(storage, name)} on every node, "
                 f"or give another storage=."
             )
     for ensemble, manifest in manifests.items():
@@ -250,7 +250,7 @@ class RestartPlan(NamedTuple):
     size: Size
     #: By index; empty for members of which no node has data.
     nodes: dict[int, str]
-    #: What is missing for the ensemble to go on; empty if nothing is.
+    #: A text that says which data the ensemble lacks to go on; empty if it lacks none.
     lack: str
 
 
@@ -260,49 +260,49 @@ def put_together(known: Collection[View], finds: Finds, present: Mapping[int, st
     ``present`` has the node of each index, if the members are running. An index stays there unless another node has
     better data.
     """
-    there = dict(sorted(finds, key=lambda find: find[0]))
-    views = _views(known, there.values())
-    indices = sorted(_indices(there.values()))
-    nodes = {index: _best_node(index, views[-1], there, (present or {}).get(index)) for index in indices}
-    lack = _lack(views, there, nodes)
+    by_node = dict(sorted(finds, key=lambda find: find[0]))
+    views = _views(known, by_node.values())
+    indices = sorted(_indices(by_node.values()))
+    nodes = {index: _best_node(index, views[-1], by_node, (present or {}).get(index)) for index in indices}
+    lack = _lack(views, by_node, nodes)
     elsewhere = [
         (slot, index, node)
-        for node, kept in there.items()
-        for index, slot in kept.replicas.items()
+        for node, data in by_node.items()
+        for index, slot in data.replicas.items()
         if slot != NO_SNAPSHOT and nodes[index] != node
     ]
     for _, index, node in sorted(elsewhere, reverse=True):
-        if lack and not _lack(views, there, {**nodes, index: node}):
+        if lack and not _lack(views, by_node, {**nodes, index: node}):
             nodes[index], lack = node, ""
-    acceptors = {index for kept in there.values() for index in kept.acceptors}
-    acceptors.update(member.index for view in _needed(views, there, nodes) or views[-1:] for member in view.acceptors)
-    replicas = {*views[-1].replicas, *(index for kept in there.values() for index in kept.replicas)}
+    acceptors = {index for data in by_node.values() for index in data.acceptors}
+    acceptors.update(member.index for view in _needed(views, by_node, nodes) or views[-1:] for member in view.acceptors)
+    replicas = {*views[-1].replicas, *(index for data in by_node.values() for index in data.replicas)}
     size = Size(max(map(position_of, acceptors)) + 1, max(map(position_of, replicas)) + 1)
     return RestartPlan(size, dict.fromkeys(sorted(acceptors | replicas), "") | nodes, lack)
 
 
-def is_complete(kept: Collection[NodeData]) -> bool:
+def is_complete(data: Collection[NodeData]) -> bool:
     """Return whether all members of the newest view that any acceptor has joined have data here, usable or not."""
-    joined = [view for votes in _all_votes(kept) for view in votes.joined]
+    joined = [view for votes in _all_votes(data) for view in votes.joined]
     if not joined:
         return False
     newest = max(joined, key=lambda view: view.epoch)
-    acceptors = {index for each in kept for index in each.acceptors}
-    replicas = {index for each in kept for index in each.replicas}
+    acceptors = {index for each in data for index in each.acceptors}
+    replicas = {index for each in data for index in each.replicas}
     return {member.index for member in newest.acceptors} <= acceptors and {*newest.replicas} <= replicas
 
 
-def _all_votes(kept: Iterable[NodeData]) -> list[Votes]:
-    return [votes for each in kept for votes in each.acceptors.values() if votes is not None]
+def _all_votes(data: Iterable[NodeData]) -> list[Votes]:
+    return [votes for each in data for votes in each.acceptors.values() if votes is not None]
 
 
-def _indices(kept: Iterable[NodeData]) -> set[int]:
-    return {index for each in kept for index in (*each.acceptors, *each.replicas)}
+def _indices(data: Iterable[NodeData]) -> set[int]:
+    return {index for each in data for index in (*each.acceptors, *each.replicas)}
 
 
-def _views(known: Collection[View], kept: Collection[NodeData]) -> list[View]:
+def _views(known: Collection[View], data: Collection[NodeData]) -> list[View]:
     """Return all known views by epoch; the last may only have been proposed."""
-    votes = _all_votes(kept)
+    votes = _all_votes(data)
     views = {view.epoch: view for view in (*known, *(view for each in votes for view in each.joined))}
     following = [each for one in votes for each in one.proposed if each.view.epoch > max(views)]
     if following:
@@ -311,15 +311,15 @@ def _views(known: Collection[View], kept: Collection[NodeData]) -> list[View]:
     return [views[epoch] for epoch in sorted(views)]
 
 
-def _best_node(index: int, newest: View, there: Mapping[str, NodeData], present: str | None) -> str:
-    """Return the node with the best data of an index, judged by itself.
+def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], present: str | None) -> str:
+    """Return the node with the best data of an index, without regard to the other indices.
 
     Several nodes may be equally good, because they share a disk. Then indices are spread over them.
     """
     worth = {}
-    for node, kept in there.items():
-        if index in kept.acceptors or index in kept.replicas:
-            votes, slot = kept.acceptors.get(index), kept.replicas.get(index, NO_SNAPSHOT)
+    for node, data in by_node.items():
+        if index in data.acceptors or index in data.replicas:
+            votes, slot = data.acceptors.get(index), data.replicas.get(index, NO_SNAPSHOT)
             if votes is None or (epoch := _epoch_of(index, votes, newest)) < 0:
                 worth[node] = (-1, 0, slot)
             else:
@@ -333,30 +333,30 @@ def _epoch_of(index: int, votes: Votes, newest: View) -> int:
     return newest.epoch if Member(Role.ACCEPTOR, index, votes.incarnation) in newest.acceptors else votes.epoch
 
 
-def _begin(there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> int:
+def _newest_slot(by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> int:
     """Return the slot of the newest snapshot that is on the planned node of its replica."""
-    return max((there[node].replicas.get(index, NO_SNAPSHOT) for index, node in nodes.items()), default=NO_SNAPSHOT)
+    return max((by_node[node].replicas.get(index, NO_SNAPSHOT) for index, node in nodes.items()), default=NO_SNAPSHOT)
 
 
-def _needed(views: Sequence[View], there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> Sequence[View]:
-    """Return the views that the log goes through from the newest snapshot on; none if what was before it is missing."""
-    begin = max(_begin(there, nodes), 0)
+def _needed(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> Sequence[View]:
+    """Return the views from that of the newest snapshot on; none if all known views begin after that snapshot."""
+    begin = max(_newest_slot(by_node, nodes), 0)
     return views[max((at for at, view in enumerate(views) if view.first_slot <= begin), default=len(views)) :]
 
 
-def _lack(views: Sequence[View], there: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
+def _lack(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
     """Return what is missing if each index is started on its node, empty if nothing is."""
-    needed = _needed(views, there, nodes)
+    needed = _needed(views, by_node, nodes)
     if not needed:
         return f"the log begins at slot {views[0].first_slot}, and no replica's snapshot of what was before is there"
-    begin = _begin(there, nodes)
-    return next(filter(None, (_lack_of(view, there, nodes, max(begin, view.first_slot)) for view in needed)), "")
+    begin = _newest_slot(by_node, nodes)
+    return next(filter(None, (_lack_of(view, by_node, nodes, max(begin, view.first_slot)) for view in needed)), "")
 
 
-def _lack_of(view: View, there: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
+def _lack_of(view: View, by_node: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
     truncated, missing = {}, []
     for member in view.acceptors:
-        votes = there[nodes[member.index]].acceptors.get(member.index) if member.index in nodes else None
+        votes = by_node[nodes[member.index]].acceptors.get(member.index) if member.index in nodes else None
         if votes is None or votes.incarnation != member.incarnation:
             missing.append(member.index)
         elif votes.dropped_below > from_slot:
@@ -376,12 +376,12 @@ def _listed(indices: Iterable[int]) -> str:
 
 
 def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
-    """Return, by index, the nodes with data that an ensemble without a leader needs, and that no member has open."""
+    """Return the members that must return to their data before there can be a leader: by index, the node."""
     finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S).finds
     reports = actors.describe(plan, layout.members(plan.config)).reports.values()
     if any(report.is_leader for report in reports):
         return {}
-    return _moves_to_data(layout.nodes, reports, {node: kept for node, kept in finds if kept.ensemble == plan.ensemble})
+    return _moves_to_data(layout.nodes, reports, {node: data for node, data in finds if data.ensemble == plan.ensemble})
 
 
 def _moves_to_data(
@@ -391,12 +391,12 @@ def _moves_to_data(
 
     Nothing moves if the data on the present nodes suffice, or if those on the planned nodes would not suffice either.
     """
-    there = _with_running_members(idle, present, reports)
+    by_node = _with_running_members(idle, present, reports)
     known = [report.view for report in reports if report.view is not None]
-    known += [kept.manifest.view for kept in idle.values() if kept.manifest is not None]
-    if not known or not _lack(_views(known, there.values()), there, {i: n for i, n in present.items() if n}):
+    known += [data.manifest.view for data in idle.values() if data.manifest is not None]
+    if not known or not _lack(_views(known, by_node.values()), by_node, {i: n for i, n in present.items() if n}):
         return {}
-    planned = put_together(known, list(there.items()), present)
+    planned = put_together(known, list(by_node.items()), present)
     moves = {index: node for index, node in planned.nodes.items() if node and node != present.get(index, node)}
     return {} if planned.lack else moves
 
@@ -410,7 +410,7 @@ def _with_running_members(
     """
     acceptors = {node: dict(idle[node].acceptors) if node in idle else {} for node in {*idle, *present.values()} - {""}}
     replicas = {node: dict(idle[node].replicas) if node in idle else {} for node in acceptors}
-    dropped_below = max((each.dropped_below for each in (*reports, *_all_votes(idle.values()))), default=0)
+    dropped_below = max([0, *(r.dropped_below for r in reports), *(v.dropped_below for v in _all_votes(idle.values()))])
     slots = {index: dropped_below for report in reports if report.view is not None for index in report.view.replicas}
     for report in reports:
         member, view = report.member, report.view
@@ -431,8 +431,8 @@ def _with_running_members(
 def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
     """Return the highest generation that any node has data of, 0 if none; and the ensembles that have data."""
     finds = _ask_nodes(storage, name).finds
-    generations = (kept.manifest.generation for _, kept in finds if kept.manifest is not None)
-    return max(generations, default=0), tuple(sorted({kept.ensemble for _, kept in finds}))
+    generations = (data.manifest.generation for _, data in finds if data.manifest is not None)
+    return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
 
 
 def next_generation(known: Iterable[int], wall_s: float) -> int:
@@ -456,7 +456,7 @@ def _ask_nodes(storage: str, name: str, patience_s: float = 0.0, timeout_s: floa
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
     answers, silent = _answers(asked, timeout_s)
     found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
-    finds = [(node, kept) for node in sorted(found) for kept in found[node]]
+    finds = [(node, data) for node in sorted(found) for data in found[node]]
     able = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
         usable(finds, able), {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent}
@@ -469,14 +469,14 @@ def usable(finds: Finds, able: Collection[str]) -> Finds:
     Left out are ensembles that a recovery has replaced, and data on other nodes that are the same as on an able one,
     because the nodes share a disk.
     """
-    manifests = {kept.ensemble: kept.manifest for _, kept in finds if kept.manifest is not None}
+    manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
     latest = max((manifest.generation for manifest in manifests.values()), default=0)
     past = {ensemble for ensemble, manifest in manifests.items() if manifest.generation < latest}
     past.update(ensemble for manifest in manifests.values() for ensemble in manifest.replaced)
-    finds = [(node, kept) for node, kept in finds if kept.ensemble not in past]
-    first = [(node, kept) for node, kept in finds if node in able]
-    held = [kept for _, kept in first]
-    return first + [(node, kept) for node, kept in finds if node not in able and kept not in held]
+    finds = [(node, data) for node, data in finds if data.ensemble not in past]
+    first = [(node, data) for node, data in finds if node in able]
+    held = [data for _, data in first]
+    return first + [(node, data) for node, data in finds if node not in able and data not in held]
 
 
 def _answers(
@@ -519,8 +519,8 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData
     until_s = time.monotonic() + patience_s
     with machine_faults(root):
         directories = sorted(path for path in root.iterdir() if path.is_dir()) if root.is_dir() else []
-        found = [_DataReader(directory, until_s).kept() for directory in directories]
-    return [kept for kept in found if kept.acceptors or kept.replicas or kept.may_have_begun]
+        found = [_DataReader(directory, until_s).read() for directory in directories]
+    return [data for data in found if data.acceptors or data.replicas or data.may_have_begun]
 
 
 class _DataReader:
@@ -532,7 +532,7 @@ class _DataReader:
         self._in_use: list[str] = []
         self._faults: dict[str, str] = {}
 
-    def kept(self) -> NodeData:
+    def read(self) -> NodeData:
         """Return the ensemble's data on this node."""
         try:
             return self._read_members()
@@ -547,25 +547,25 @@ class _DataReader:
         # An acceptor's data that were set aside do not count, but there were some.
         may_have_begun = any(name.startswith(Role.ACCEPTOR) for name, found in names.items() if found is None)
         for role, index in members:
-            places = [place for _, place in places_of(self._directory / f"{role}-{index}") if place.is_dir()]
+            directories = [path for _, path in directories_of(self._directory / f"{role}-{index}") if path.is_dir()]
             if role == Role.ACCEPTOR:
-                memories = [votes for place in places for votes in self._votes_in(place)]
+                memories = [votes for path in directories for votes in self._votes_in(path)]
                 if memories:
-                    # The acceptor will choose in the same way: the one that has come furthest, of equals the latest.
+                    # The acceptor will choose in the same way: the highest epoch, and then the latest directory.
                     readable = [votes for votes in reversed(memories) if votes is not None]
                     acceptors[index] = max(readable, key=lambda votes: votes.epoch, default=None)
                     may_have_begun |= any(votes.joined for votes in readable)
             else:
-                snapshots = [path for place in places for path in self._newest_in(place)]
+                snapshots = [path for path in directories for path in self._newest_in(path)]
                 replicas[index] = max(map(slot_of, snapshots), default=NO_SNAPSHOT)
                 may_have_begun |= not all(map(is_seed, snapshots))
                 # A replica makes this file once the first view is decided; then its acceptor's directory was deleted.
-                may_have_begun |= not acceptors and any((place / HAS_BEGUN).exists() for place in places)
+                may_have_begun |= not acceptors and any((path / HAS_BEGUN).exists() for path in directories)
         may_have_begun |= bool(self._in_use or self._faults)
         return NodeData(self._directory.name, acceptors, replicas, may_have_begun, tuple(self._in_use), self._faults)
 
     def _votes_in(self, directory: Path) -> list[Votes | None]:
-        """Return what the acceptor remembers, None in its place if it cannot be read; empty if nothing was kept."""
+        """Return a list with the acceptor's votes: ``[None]`` if they cannot be read, ``[]`` if there are no data."""
         if self._is_in_use(directory):
             return [None]
         try:

@@ -1,4 +1,4 @@
-"""An acceptor's durable storage, with which it comes back as itself.
+"""An acceptor's durable storage, from which it restarts with its votes and in the same incarnation.
 
 Invariants:
 
@@ -13,8 +13,8 @@ Instead of a log of records there is one row per slot and epoch, so that the new
 and truncation deletes rows. An acceptance that raises the promise also writes the promise, because its own row may be
 truncated while the promise still holds.
 
-Truncated rows count as gone from the commit of the ``Truncated`` on. Each later commit deletes twice as much of them as
-it adds and a little more, so that no commit waits for a large deletion.
+Truncated rows count as gone from the commit of the ``Truncated`` on. Each later commit deletes a little more than twice
+as much as it adds, so that no commit waits for a large deletion.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ class _Account:
 class DurableStorage:
     """One acceptor's records in one directory. One thread at a time may append.
 
-    ``incarnation`` is that of the data, which an acceptor takes over with them.
+    ``incarnation`` is stored in the data. The acceptor that opens them takes it as its own.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class DurableStorage:
         mark: Watermark,
         opened: ExitStack,
     ) -> None:
-        """Use ``open``."""
+        """Take over what ``open`` has opened and verified."""
         self.incarnation = identity.incarnation
         self._path = path
         self._account = account
@@ -191,7 +191,7 @@ class DurableStorage:
         self._failure: Exception | None = None
         #: Whether the log has been moved into the database, so that the next commit begins a new log.
         self._is_log_new = False
-        self._is_purging = True  # An earlier process may have left some.
+        self._is_purging = True  # An earlier process may have left truncated rows.
 
     @classmethod
     def open(cls, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> DurableStorage:
@@ -346,10 +346,10 @@ class Proposal(NamedTuple):
 
 
 class Votes(msgspec.Struct, frozen=True):
-    """The part of an acceptor's memory that a restart must know."""
+    """The summary of an acceptor's data from which a restart is planned."""
 
     incarnation: int
-    #: The number of its commits: of two copies, the one with fewer has forgotten some.
+    #: The number of commits. If there are two copies of the data, the one with fewer commits is out of date.
     commit: int
     manifest: Manifest | None
     #: The views that it has joined; none if no view ever named it.
@@ -425,7 +425,7 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
     """Set aside the directories in ``root`` of a role's members with these indices, except those in use.
 
-    Only the last few stay, since every move leaves one. Raises ``StorageError``.
+    Every move of a member leaves such a directory, so only the last few are kept. Raises ``StorageError``.
     """
     with machine_faults(root):
         for directory in sorted(root.glob(f"{role}-*")):
@@ -582,11 +582,12 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     secret: bytes
     #: The ``Config``, encoded apart: the rows stay readable if a later version refuses one of its settings.
     config: bytes
-    #: When the ensemble was recovered, in seconds of wall time; 0 if it was not. The latest of a name counts.
+    #: The time of the ensemble's recovery in seconds, 0 if it was not recovered. If several ensembles have one name, a
+    #: restart takes the one with the highest generation.
     generation: int
     #: The view of epoch 0.
     view: View
-    #: The ensembles that it was recovered in place of: a restart ignores their data, readable or not.
+    #: The ensembles that the recovery has replaced. A restart ignores their data, whether they are readable or not.
     replaced: tuple[str, ...]
     #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
     python: int
@@ -603,13 +604,13 @@ class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag
     checksums: int
 
 
-#: What an acceptor gives to its storage.
+#: The records that an acceptor gives to its storage.
 Stored = Union[Record, Manifest]
 Content = Union[Stored, DataIdentity, Totals]
 
 
 class Key(NamedTuple):
-    """A row's place: by slot before epoch, so that truncation deletes rows from one end."""
+    """The key of a row. Rows are sorted by slot before epoch, so that truncation deletes rows from one end."""
 
     kind: int
     slot: int = 0
@@ -638,7 +639,7 @@ class Row(msgspec.Struct, frozen=True, gc=False):
         return self.kind, self.slot, self.epoch
 
 
-#: The kinds of every commit, as plain numbers, which are quicker to look up and to give to SQLite.
+#: The kinds of rows that every commit writes, as plain numbers, which are quicker to look up and to give to SQLite.
 _ACCEPTED = int(Kind.ACCEPTED)
 TOTALS = Key(int(Kind.TOTALS))
 _KEYS: dict[type[Content], Callable[[Any], tuple[int, int, int]]] = {

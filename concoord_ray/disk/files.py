@@ -80,12 +80,12 @@ def check_format(path: Path, magic: bytes, version: int) -> None:
 
 
 @contextmanager
-def machine_faults(place: Path) -> Iterator[None]:
-    """Turn an ``OSError`` into a ``StorageFailed`` that names the place."""
+def machine_faults(path: Path) -> Iterator[None]:
+    """Turn an ``OSError`` into a ``StorageFailed`` that names the path."""
     try:
         yield
     except OSError as error:
-        raise StorageFailed(f"{place}: {error}. Fix the disk or its permissions, then start again.") from error
+        raise StorageFailed(f"{path}: {error}. Fix the disk or its permissions, then start again.") from error
 
 
 def sync(descriptor: int) -> None:
@@ -147,7 +147,7 @@ def replace_file(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
 
 
 def is_locked(directory: Path) -> bool:
-    """Return whether a process has the directory; False if there is none. Changes nothing.
+    """Return whether a process has locked the directory; False if there is no such directory. Changes nothing.
 
     It takes a shared lock for a moment. A process that opens the directory just then tries again.
     """
@@ -199,11 +199,11 @@ class DirectoryLock:
 
 
 class Opened(Protocol):
-    """The data in one directory."""
+    """A member's data in one directory, which this process has locked."""
 
     @property
     def reach(self) -> int:
-        """The progress of the data, -1 if nothing has happened."""
+        """A number that grows as the data advance (an epoch or a slot); -1 if nothing has happened yet."""
 
     def close(self) -> None:
         """Close the data, and unlock their directory."""
@@ -220,12 +220,12 @@ class DataDirectory(NamedTuple):
 
 
 def directory_of(storage: str, name: str, ensemble: str) -> Path:
-    """Return where a node keeps everything of an ensemble."""
+    """Return the directory that has all of a node's data of an ensemble."""
     return Path(storage, name, ensemble)
 
 
-def places_of(directory: Path) -> list[DataDirectory]:
-    """Return all directories of a member, of which the first is ``directory``, which may not exist yet."""
+def directories_of(directory: Path) -> list[DataDirectory]:
+    """Return all directories of a member. The first is ``directory``, even if that does not exist yet."""
     prefix = f"{directory.name}."
     beside = directory.parent.glob(f"{prefix}*") if directory.parent.is_dir() else ()
     numbers = [(path.name.removeprefix(prefix), path) for path in beside]
@@ -233,9 +233,9 @@ def places_of(directory: Path) -> list[DataDirectory]:
     return [DataDirectory(1, directory), *sorted(more)]
 
 
-def taken(directory: Path, mine: Path) -> list[Path]:
-    """Return those of the member's directories that other processes have; this one has ``mine``."""
-    return [place for _, place in places_of(directory) if place != mine and is_locked(place)]
+def locked_by_others(directory: Path, mine: Path) -> list[Path]:
+    """Return the member's directories that other processes have locked. This process has locked ``mine``."""
+    return [path for _, path in directories_of(directory) if path != mine and is_locked(path)]
 
 
 def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
@@ -244,20 +244,20 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
     Raises what ``opener`` does, except ``StorageBusy``.
     """
     until_s = time.monotonic() + patience_s
-    while (found := _open_free(places_of(directory), opener)) is None:
+    while (found := _open_free(directories_of(directory), opener)) is None:
         if time.monotonic() >= until_s:
-            fresh = directory.with_name(f"{directory.name}.{places_of(directory)[-1].number + 1}")
+            fresh = directory.with_name(f"{directory.name}.{directories_of(directory)[-1].number + 1}")
             logger.warning("other processes have every directory of this member; it starts with %s", fresh)
             return opener(fresh)
         time.sleep(_LOOK_AGAIN_S)
     return found
 
 
-def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
+def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
     """Open the free directory whose data have come furthest, None if there is none."""
     best: T | None = None
     with ExitStack() as opened:
-        for _, directory in reversed(places):  # Of equals, the latest.
+        for _, directory in reversed(candidates):  # If two have come equally far, the later one wins.
             try:
                 found = opener(directory)
             except StorageBusy:
@@ -276,7 +276,7 @@ def _open_free(places: list[DataDirectory], opener: Callable[[Path], T]) -> T | 
 
 
 class FileHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The description of a file. ``python`` is the minor version (11 of 3.11) that wrote it."""
+    """The header of a snapshot file. ``python`` is the minor version (11 of 3.11) that wrote it."""
 
     ensemble: str
     slot: int

@@ -17,6 +17,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
@@ -25,24 +26,24 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
-from concoord_ray.roles.participant import Participant, PeerSender, begin_again_if_free
+from concoord_ray.roles.participant import Participant, ParticipantOwner, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)
 
 
-class AcceptorRole:
+class AcceptorRole(ParticipantOwner):
     """One acceptor of one ensemble."""
 
-    def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
+    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
         self._durable = _open_storage(boot) if boot.config.storage else None
         #: Whether a restart would find the ensemble by these data. With storage, nothing is answered before that.
         self._has_manifest = self._durable is None or self._durable.has_manifest
         incarnation = None if self._durable is None else self._durable.incarnation
-        self.node = Participant(boot, place, discovery, self, incarnation=incarnation)
-        self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
+        self.participant = Participant(boot, host, discovery, self, incarnation=incarnation)
+        self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
-        self._core = Acceptor(self.node.me, page_bytes=boot.config.catch_up_page_bytes)
+        self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
         #: None without ``storage=``. Then an acceptor that restarts is a new one (Rule P3).
         self._storage: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
@@ -54,16 +55,16 @@ class AcceptorRole:
             if self._durable is not None:
                 self._core.restore(self._durable.load())
                 self._storage = GroupCommit(self._durable.append, loop, self.broken)
-            await self.node.start()
+            await self.participant.start()
         except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
             await self._let_go()
             raise
         if self._core.view is None or not self._has_manifest:
-            self._joining = self.node.fail_stop.watch(loop.create_task(self._join()))
+            self._joining = self.participant.fail_stop.watch(loop.create_task(self._join()))
 
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
-        await self.node.stop()
+        await self.participant.stop()
         await self._let_go()
 
     def measure(self) -> Meter:
@@ -80,27 +81,27 @@ class AcceptorRole:
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
         if self._storage is not None and not self._has_manifest:
-            self._storage.submit([manifest_of(self.node.boot, view)], lambda: None)  # Durable before all that follows.
+            self._storage.submit(
+                [manifest_of(self.participant.boot, view)], lambda: None
+            )  # Durable before all that follows.
             self._has_manifest = True
         if self._core.view is not None or self._core.join(view):
             self._perform()
         else:
-            logger.info("%s starts without data: it votes once a view change has added it", self.node.me)
-        self.node.tell_registries()
+            logger.info("%s starts without data: it votes once a view change has added it", self.participant.me)
+        self.participant.tell_registries()
         if self._durable is not None:
-            await begin_again_if_free(self.node, self._durable.directory, lambda: self._core.view is not None)
+            await begin_again_if_free(self.participant, self._durable.directory, lambda: self._core.view is not None)
 
-    # NodeOwner
-
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``."""
         if not self._has_manifest:
             return  # A restart might not find such a vote. The sender tries again, and it takes only moments.
         for message in messages:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
             else:
-                logger.warning("%s: %s is not a message for an acceptor", self.node.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for an acceptor", self.participant.me, type(message).__name__)
         self._perform()
 
     def _perform(self) -> None:
@@ -111,30 +112,34 @@ class AcceptorRole:
         elif outputs.persist or outputs.send:
             self._storage.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
-            logger.debug("%s: %s", self.node.me, "; ".join(map(_summary, outputs.persist)))
+            logger.debug("%s: %s", self.participant.me, "; ".join(map(_summary, outputs.persist)))
 
     def _send(self, sends: list[Send]) -> None:
         self._peer_sender.send(sends, time.monotonic())
 
+    @override
     def connected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
+        pass
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         self._peer_sender.disconnected(member)
 
+    @override
     def directory_changed(self, directory: Directory) -> None:
-        """See ``NodeOwner``."""
+        pass
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
+        pass
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``. Also called when the disk has failed: what was not acknowledged never will be."""
-        self.node.end(error)
+        """End the role. This is also called when the disk has failed; nothing more is acknowledged then."""
+        self.participant.end(error)
 
+    @override
     def report(self, report: MemberReport) -> MemberReport:
-        """See ``NodeOwner``."""
         return msgspec.structs.replace(report, view=self._core.view, dropped_below=self._core.truncated_below)
 
 
@@ -152,8 +157,8 @@ _INLINE_AFTER_COMMITS = 16
 class GroupCommit:
     """Makes everything that arrives during one commit durable with the next, on a thread of its own.
 
-    While the disk is quick, commits run on the event loop instead, since to change the thread twice takes half as long
-    as an fsync. ``release``, which sends what the records say, is called on the loop **in the order of submission,
+    While the disk is quick, commits run on the event loop instead, because two switches between threads take half as
+    long as an fsync. ``release``, which sends what the records say, is called on the loop **in the order of submission,
     after all records up to its own are durable** (Rule P2). After the first error ``failed`` is called once, and
     nothing is released any more.
 
@@ -253,7 +258,7 @@ class GroupCommit:
                 return
             try:
                 submission.release()
-            except Exception as error:  # No other step may follow one that is half sent.
+            except Exception as error:  # The messages of this step are half sent, so no other step may follow.
                 self._break(error)
             self._unreleased -= 1
 
@@ -264,7 +269,7 @@ class GroupCommit:
 
 
 def _summary(record: Record) -> str:
-    """Return what is logged of a record: not the value, which may be long."""
+    """Describe a record for the log. The value is left out, because it may be long."""
     if isinstance(record, Accepted):
         return f"accepted slot {record.pvalue.slot} in ballot {record.pvalue.ballot}"
     return str(record)

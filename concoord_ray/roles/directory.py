@@ -1,4 +1,4 @@
-"""How a member is started and finds the others: its ``Boot``, and the directory that registries push.
+"""A member's start parameters (``Boot``), and the directory of members by which it finds the others.
 
 The directory is a hint, never an authority. Every member reports to every registry over a lasting connection; when that
 closes, the registry drops the member. Registries push the whole directory, which is small, to every connection,
@@ -36,9 +36,9 @@ class Boot(msgspec.Struct, frozen=True):
     index: int
     namespace: str
     generation: int = 0
-    #: The id of the ensemble's run, from one start to its end; see ``cluster.records``.
+    #: The id of the ensemble's run. A run lasts from one start to the next shutdown (``cluster.records``).
     run_id: str = ""
-    #: See ``disk.durable.Manifest``.
+    #: The ids of the ensembles that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
@@ -97,7 +97,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     stopped: str = ""
     #: Replicas: the quarantined objects. Registries are not told them.
     quarantined: tuple[Quarantine, ...] = ()
-    #: Replicas: why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
+    #: Replicas: the reason why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
     unsaved: str = ""
     tried_slot: int = 0
     #: Acceptors: they have dropped their votes for the slots below this one.
@@ -137,13 +137,13 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, tag=41, tag_field=
 class AskDirectory(msgspec.Struct, frozen=True, array_like=True, tag=44, tag_field="type"):
     """Client to any member: send me your ``Directory``.
 
-    For clients that cannot ask Ray where the registries are now; they ask replicas.
+    Clients that cannot ask Ray where the registries are now send this to the replicas.
     """
 
 
 @dataclass(slots=True)
-class _RegistryReport:
-    """The times of the first and last of a registry's pushes without a gap."""
+class _PushPeriod:
+    """A period in which a registry has pushed its directory without a gap."""
 
     since_s: float
     until_s: float
@@ -166,20 +166,20 @@ class DirectoryCache:
         self.directory = Directory(())
         self._silent_after_s = silent_after_s
         self._forget_after_s = forget_after_s
-        self._registry_reports: dict[Member, _RegistryReport] = {}
+        self._push_periods: dict[Member, _PushPeriod] = {}
         #: Time when each known member was last named by a registry, or connected to us.
         self._known_at_s: dict[Member, float] = {}
 
     def told(self, registry: Member, told: Directory, now_s: float, is_linked: Callable[[Member], bool]) -> None:
         """Merge a registry's push. ``is_linked`` says whether a member is connected to us."""
-        self._registry_reports = {
+        self._push_periods = {
             other: report
-            for other, report in self._registry_reports.items()
+            for other, report in self._push_periods.items()
             if other == registry or now_s - report.until_s <= self._forget_after_s
         }
-        heard = self._registry_reports.get(registry)
+        heard = self._push_periods.get(registry)
         if heard is None or now_s - heard.until_s > self._silent_after_s:
-            heard = self._registry_reports[registry] = _RegistryReport(now_s, now_s)
+            heard = self._push_periods[registry] = _PushPeriod(now_s, now_s)
         heard.until_s = now_s
         merged = {(r.member.role, r.member.index): r for r in (*self.directory.members, *told.members)}
         directory = Directory(tuple(merged.values()))

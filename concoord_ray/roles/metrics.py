@@ -81,7 +81,7 @@ event_logger = logging.getLogger("concoord_ray.events")
 
 
 def log_event(kind: EventKind, ensemble: str, text: str, *, is_routine: bool = False) -> None:
-    """Log an event in one line, as a warning unless it is part of every healthy run. Only one member should."""
+    """Log an event in one line, as a warning unless it is routine. Only one member should log each event."""
     text = " ".join(text.split())
     level = logging.INFO if is_routine else logging.WARNING
     event_logger.log(level, "%s in %r: %s", kind.value, ensemble, text, extra={"event": (kind, text)})

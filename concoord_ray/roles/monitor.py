@@ -41,7 +41,7 @@ class ReplicaMonitor:
     """The metrics and events of one replica. ``sent`` and ``executed`` are on the path of every call."""
 
     def __init__(self, boot: Boot, *, is_restarted: bool) -> None:
-        #: Set by the role.
+        #: The size of the last snapshot. The role sets it.
         self.snapshot_bytes = 0
         self._boot = boot
         self._is_restarted = is_restarted

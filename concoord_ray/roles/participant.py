@@ -1,8 +1,8 @@
 """Provide what every role needs: connections, the directory, reports to the registries, and ticks.
 
-A role consists of a pure core and a ``Participant``: the node receives frames and calls the role; the role steps its
-core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its sends.
-An error in a step ends the role, see ``FailStop``.
+A role consists of a pure core and a ``Participant``: the participant receives frames and calls the role; the role steps
+its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
+sends. An error in a step ends the role, see ``FailStop``.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
+from typing_extensions import override
 
-from concoord_ray.disk.files import is_locked, taken
+from concoord_ray.disk.files import is_locked, locked_by_others
 from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Links, Target
+from concoord_ray.net.links import Links, LinksOwner, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, position_of
 from concoord_ray.protocol.messages import Burst
@@ -47,8 +48,8 @@ EXIT_BROKEN = 70
 AWAY_TICKS = 5
 #: Interval of a member's reports to the registries, and of its search for registries that are not connected.
 _REPORT_INTERVAL_S = 0.5
-#: Silence of a registry, or of a member as seen by a registry, before another process at its index replaces it
-#: although its connection is open: its process or machine may be paused.
+#: A registry or member that has been silent for so long is replaced by another process with the same index, even if
+#: its connection is open. Its process or its node may be paused.
 SILENT_AFTER_S = 2.5
 #: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
 #: registry.
@@ -69,7 +70,7 @@ class FailStop:
     """
 
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
-        """``failed`` ends the role. It may be called more than once, until the role has ended."""
+        """The function ``failed`` ends the role. It may be called more than once, until the role has ended."""
         self.fail = failed
         #: Whether a step has failed, so that no other may run.
         self.is_half_way = False
@@ -99,26 +100,26 @@ class FailStop:
             self.fail(error)
 
 
-async def begin_again_if_free(node: Participant, mine: Path, has_begun: Callable[[], bool]) -> None:
-    """Restart this member when a directory that was in use is released, unless it ``has_begun`` with ``mine``.
+async def begin_again_if_free(participant: Participant, mine: Path, has_begun: Callable[[], bool]) -> None:
+    """Restart this member when another process releases one of its data directories, unless it ``has_begun``.
 
-    Another process may still have used the data directory when this member started (``disk.files``).
-
-    A member without data is added by a majority of the others. If all began without data, there is no such majority,
-    and the data that they need are in the directories that were in use.
+    The member began with the empty directory ``mine``, because another process still had its data open
+    (``disk.files``). Usually a majority of the others adds such a member to the view. But if all members began without
+    their data, there is no such majority, and they need the data in the directories that were in use.
     """
-    busy = await asyncio.to_thread(taken, node.boot.data_directory(), mine)
+    busy = await asyncio.to_thread(locked_by_others, participant.boot.data_directory(), mine)
     while busy and not has_begun():
         await asyncio.sleep(_LOOK_EVERY_S)
         free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
         if free and not has_begun():
             exit_broken(
-                node.me, StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it.")
+                participant.me,
+                StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it."),
             )
 
 
-class NodeOwner(Protocol):
-    """The role, as its node calls it."""
+class ParticipantOwner(Protocol):
+    """The role, as its participant calls it."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle the messages of one read from a connection."""
@@ -133,7 +134,7 @@ class NodeOwner(Protocol):
         """Handle a directory that a registry has pushed."""
 
     def tick(self, now_s: float) -> None:
-        """Act on time alone. Called at the node's ``tick_interval_s``, if set, after arrived messages were received."""
+        """Check timeouts. Called every ``tick_interval_s``, if that is set, after pending messages were received."""
 
     def report(self, report: MemberReport) -> MemberReport:
         """Return the report for the registries, completed by the role."""
@@ -142,27 +143,27 @@ class NodeOwner(Protocol):
         """Stop the role: its own code, its disk, or one of its tasks has failed."""
 
 
-class Participant:
+class Participant(LinksOwner):
     """The connections, directory and timers of a role."""
 
     def __init__(
         self,
         boot: Boot,
-        place: HostInfo | None,
+        host: HostInfo | None,
         discovery: Discovery,
-        owner: NodeOwner,
+        owner: ParticipantOwner,
         *,
         tick_interval_s: float | None = None,
         incarnation: int | None = None,
     ) -> None:
-        """Without a ``place``, as in a client, it neither listens nor reports; without an interval it does not tick.
+        """Without a ``host``, as in a client, it neither listens nor reports. Without an interval it does not tick.
 
-        A member that has kept its data passes the ``incarnation`` that is in them.
+        An acceptor passes the ``incarnation`` that is stored in its data.
         """
         self.boot = boot
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
-        self._place = place
+        self._host = host
         self._discovery = discovery
         self._owner = owner
         #: Runs everything that the loop calls.
@@ -185,8 +186,8 @@ class Participant:
 
     async def start(self) -> None:
         """Start to listen, to find the registries, and to tick."""
-        if self._place is not None:
-            self._address = await self.links.listen(self._place.host)
+        if self._host is not None:
+            self._address = await self.links.listen(self._host.host)
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._keep_registries())]
         if self._tick_interval_s is not None:
@@ -226,9 +227,9 @@ class Participant:
 
     def own_report(self) -> MemberReport:
         """Return this member's current report."""
-        if self._address is None or self._place is None:
+        if self._address is None or self._host is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        return self._owner.report(MemberReport(self.me, self._address, self._place.node_id, self._place.pid))
+        return self._owner.report(MemberReport(self.me, self._address, self._host.node_id, self._host.pid))
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
@@ -236,9 +237,9 @@ class Participant:
         connected = set(map(position_of, self._registries))
         texts = []
         for index in range(self.boot.config.registries):
-            place = f"at {known[index]}" if index in known else "whose address Ray does not know"
+            where = f"at {known[index]}" if index in known else "whose address Ray does not know"
             answers = "answers, but lists no replica" if index in connected else "does not answer"
-            texts.append(f"registry {index}, {place}, {answers}")
+            texts.append(f"registry {index}, {where}, {answers}")
         return "; ".join(texts)
 
     def learn(self, source: Member, directory: Directory) -> None:
@@ -252,7 +253,7 @@ class Participant:
 
     def tell_registries(self) -> None:
         """Report to all registries now."""
-        if self._place is None:
+        if self._host is None:
             return
         report = encode(Report(replace(self.own_report(), quarantined=())))
         for registry in self._registries.values():
@@ -270,14 +271,13 @@ class Participant:
                 targets.append(Target(member, known[member]))
         self.links.aim(role, targets)
 
-    # links.LinksOwner
-
+    @override
     def link_opened(self, member: Member) -> None:
-        """See ``LinksOwner``."""
         self.fail_stop.step(self._opened, member)
 
+    @override
     def link_received(self, member: Member, payloads: list[bytes]) -> None:
-        """See ``LinksOwner``. A payload that cannot be decoded is dropped."""
+        """A payload that cannot be decoded is dropped."""
         if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
             return
         if member.role is _REGISTRY:
@@ -303,12 +303,12 @@ class Participant:
         except Exception as error:
             self.fail_stop.step_failed(error)
 
+    @override
     def link_has_room(self, then: Callable[[], None]) -> None:
-        """See ``LinksOwner``."""
         self.fail_stop.step(then)
 
+    @override
     def link_closed(self, member: Member) -> None:
-        """See ``LinksOwner``."""
         self.fail_stop.step(self._closed, member)
 
     def _opened(self, member: Member) -> None:
@@ -338,7 +338,7 @@ class Participant:
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
             if set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
                 await self._look_for_registries(own)
-                if self._place is None:
+                if self._host is None:
                     self._ask_replicas()
             await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
 
@@ -429,7 +429,7 @@ class _LargeMessage(NamedTuple):
 
     @property
     def wanted(self) -> _SlotKey:
-        """The first slot. Any message in flight that has it makes this one unnecessary."""
+        """The key of the first slot. This message is unnecessary if another one in flight has that slot."""
         return self.kind, self.ballot, self.first
 
     def slots(self) -> Iterator[_SlotKey]:

@@ -12,9 +12,11 @@ import asyncio
 import logging
 import time
 
+from typing_extensions import override
+
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport, Report
-from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, exit_broken
+from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)
@@ -25,11 +27,11 @@ _PUSH_INTERVAL_S = 1.0
 _ASK_INTERVAL_S = 5.0
 
 
-class RegistryRole:
+class RegistryRole(ParticipantOwner):
     """One registry of one ensemble. It knows only what it was told over connections that are still open."""
 
-    def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
-        self.node = Participant(boot, place, discovery, self)
+    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
+        self.participant = Participant(boot, host, discovery, self)
         self._discovery = discovery
         self._members: dict[tuple[Role, int], MemberReport] = {}
         self._heard_at_s: dict[tuple[Role, int], float] = {}
@@ -38,51 +40,53 @@ class RegistryRole:
 
     async def start(self) -> None:
         """Listen, push the directory, and ask Ray, regularly."""
-        await self.node.start()
-        self._take(self.node.own_report())
+        await self.participant.start()
+        self._take(self.participant.own_report())
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._keep_pushing()), loop.create_task(self._keep_asking())]
         for task in self._tasks:
-            self.node.fail_stop.watch(task)
+            self.participant.fail_stop.watch(task)
 
     async def stop(self) -> None:
         """Leave the ensemble."""
         for task in self._tasks:
             task.cancel()
-        await self.node.stop()
+        await self.participant.stop()
 
-    # NodeOwner
-
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``. A member can only report itself."""
+        """Take the reports in which a member describes itself."""
         for message in messages:
             if isinstance(message, Report) and message.report.member == source:
                 self._take(message.report)
 
+    @override
     def connected(self, member: Member) -> None:
-        """See ``NodeOwner``. Send the directory at once."""
-        self.node.links.send(member, encode(self._directory()))
+        """Send the directory at once."""
+        self.participant.links.send(member, encode(self._directory()))
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         key = (member.role, member.index)
         known = self._members.get(key)
-        if known is not None and known.member == member and not self.node.links.is_linked(member):
+        if known is not None and known.member == member and not self.participant.links.is_linked(member):
             del self._members[key], self._heard_at_s[key]
             self._push_soon()
 
+    @override
     def directory_changed(self, directory: Directory) -> None:
-        """See ``NodeOwner``. Ignored: members report to this registry too."""
+        """Ignore other registries' directories: members report to this registry too."""
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
+        pass
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``."""
-        exit_broken(self.node.me, error)
+        exit_broken(self.participant.me, error)
 
+    @override
     def report(self, report: MemberReport) -> MemberReport:
-        """See ``NodeOwner``."""
         return report
 
     def _take(self, report: MemberReport) -> None:
@@ -104,11 +108,11 @@ class RegistryRole:
         """Push at the end of the loop's turn: one push for a burst of reports."""
         if not self._is_pushing:
             self._is_pushing = True
-            asyncio.get_running_loop().call_soon(self.node.fail_stop.step, self._push)
+            asyncio.get_running_loop().call_soon(self.participant.fail_stop.step, self._push)
 
     def _push(self) -> None:
         self._is_pushing = False
-        self.node.links.broadcast(encode(self._directory()))
+        self.participant.links.broadcast(encode(self._directory()))
 
     async def _keep_pushing(self) -> None:
         while True:
@@ -121,13 +125,15 @@ class RegistryRole:
             try:
                 found = await self._discovery.registries()
             except Exception as error:  # Ray raises various errors while its GCS is away.
-                logger.info("%s cannot ask Ray for itself: %s", self.node.me, error)
+                logger.info("%s cannot ask Ray for itself: %s", self.participant.me, error)
                 continue
-            _, incarnation = found.get(self.node.me.index, ("", self.node.me.incarnation))
-            if incarnation != self.node.me.incarnation:
-                exit_broken(self.node.me, RuntimeError("Ray has started another registry in the place of this one."))
+            _, incarnation = found.get(self.participant.me.index, ("", self.participant.me.incarnation))
+            if incarnation != self.participant.me.incarnation:
+                exit_broken(
+                    self.participant.me, RuntimeError("Ray has started another registry in the place of this one.")
+                )
 
 
 def _notable(report: MemberReport) -> tuple[object, ...]:
-    """Return the fields of a report whose change is pushed at once: not a replica's progress."""
+    """Return the fields of a report whose change is pushed at once. A replica's progress is not among them."""
     return report.member, report.address, report.view, report.is_leader

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, get_args
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.disk.files import HAS_BEGUN, SnapshotFiles, machine_faults, open_furthest
 from concoord_ray.errors import ConfigurationError
@@ -35,7 +36,14 @@ from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
-from concoord_ray.roles.participant import AWAY_TICKS, FailStop, Participant, PeerSender, begin_again_if_free
+from concoord_ray.roles.participant import (
+    AWAY_TICKS,
+    FailStop,
+    Participant,
+    ParticipantOwner,
+    PeerSender,
+    begin_again_if_free,
+)
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.serving.service import Service, ToClient
@@ -50,16 +58,16 @@ _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
 
-class ReplicaRole:
+class ReplicaRole(ParticipantOwner):
     """One replica of one ensemble."""
 
-    def __init__(self, boot: Boot, place: HostInfo, discovery: Discovery) -> None:
-        self.node = Participant(boot, place, discovery, self, tick_interval_s=TICK_INTERVAL_S)
+    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
+        self.participant = Participant(boot, host, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self._config = boot.config
         self._discovery = discovery
-        self._monitor = ReplicaMonitor(boot, is_restarted=place.is_restarted)
-        self._peer_sender = PeerSender(self.node.links, boot.config.retransmit_interval_s)
-        self._replies = Replies(self.node.links, boot.config.max_queued_commands, self._crowded, self._has_room)
+        self._monitor = ReplicaMonitor(boot, is_restarted=host.is_restarted)
+        self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
+        self._replies = Replies(self.participant.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
         self._supervisor: Supervisor | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -87,17 +95,19 @@ class ReplicaRole:
     async def start(self) -> None:
         """Listen at once; take part once the view is known. Raises ``StorageError`` if the directory is unusable."""
         if self._config.storage:
-            self._snapshot_store = await asyncio.to_thread(SnapshotStore, self.node.boot, self.node.fail_stop)
+            self._snapshot_store = await asyncio.to_thread(
+                SnapshotStore, self.participant.boot, self.participant.fail_stop
+            )
         try:
-            self._supervisor = Supervisor(self.node.boot, self._executed, self.node.fail_stop)
-            await self.node.start()
+            self._supervisor = Supervisor(self.participant.boot, self._executed, self.participant.fail_stop)
+            await self.participant.start()
         except BaseException:  # Otherwise the next attempt, in this process too, would find its data in use.
             if self._supervisor is not None:
                 self._supervisor.close()
             if self._snapshot_store is not None:
                 await self._snapshot_store.close()
             raise
-        self._starting = self.node.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
+        self._starting = self.participant.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
 
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
@@ -106,30 +116,30 @@ class ReplicaRole:
             self._supervisor = None
         if self._snapshot_store is not None:
             await self._snapshot_store.close()
-        await self.node.stop()
+        await self.participant.stop()
 
     async def snapshot(self, applied_slot: int) -> bytes:
         """Return a snapshot that has the effects of every slot below ``applied_slot``; wait until there is one."""
         asked: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self._snapshot_requests.append((applied_slot, asked))
-        self.node.fail_stop.step(self._take_snapshot)
+        self.participant.fail_stop.step(self._take_snapshot)
         return await asyncio.to_thread(bytes, await asked)
 
     async def seed(self, snapshot: bytes) -> None:
-        """Set the state to start from. Raises ConfigurationError if the first view is known, since it began without."""
+        """Set the state to start from. Raises ConfigurationError if the replica has already begun without it."""
         if self._has_view:
             raise ConfigurationError(
-                f"{self.node.me} of the ensemble {self.node.boot.name!r} has already started, without the recovered "
-                f"state. Call concoord.recover({self.node.boot.name!r}) again."
+                f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without the recovered "
+                f"state. Call concoord.recover({self.participant.boot.name!r}) again."
             )
         self._seed = snapshot
         if self._snapshot_store is not None:
             await self._snapshot_store.begin_with(snapshot)
 
     def hand_over(self, index: int) -> bool:
-        """See ``Replica.hand_over``."""
+        """Hand the leadership to the replica with this index. Return whether that was possible now."""
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
-        self.node.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
+        self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
 
     async def _begin(self) -> None:
@@ -138,25 +148,25 @@ class ReplicaRole:
         self._has_view = True
         saved = await asyncio.to_thread(self._snapshot_store.newest) if self._snapshot_store is not None else None
         now_s = time.monotonic()
-        rng = random.Random(self.node.me.incarnation)
-        replica = Replica(self.node.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
+        rng = random.Random(self.participant.me.incarnation)
+        replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
         self._service = Service(replica, config, now_s)
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
             self._seed = None
         self._aim(replica.view)
-        for member in self.node.links.members():
+        for member in self.participant.links.members():
             self._service.connected(member, now_s)
         self._perform()
         if self._snapshot_store is not None:
             service = self._service
-            await begin_again_if_free(self.node, self._snapshot_store.directory, lambda: service.applied_slot > 0)
+            await begin_again_if_free(
+                self.participant, self._snapshot_store.directory, lambda: service.applied_slot > 0
+            )
 
-    # NodeOwner
-
+    @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """See ``NodeOwner``."""
         service = self._service
         if service is None:
             return  # Not started yet: peers and clients send again.
@@ -168,24 +178,25 @@ class ReplicaRole:
             elif type(message) in _FROM_CLIENTS:
                 service.receive_client(source, message, now_s)
             else:
-                logger.warning("%s: %s is not a message for a replica", self.node.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for a replica", self.participant.me, type(message).__name__)
         if service.flushes_at_once():
             service.flush(now_s, time.time_ns())
         self._perform()
 
+    @override
     def connected(self, member: Member) -> None:
-        """See ``NodeOwner``."""
         if self._service is not None:
             self._service.connected(member, time.monotonic())
             self._perform()
 
+    @override
     def disconnected(self, member: Member) -> None:
-        """See ``NodeOwner``. A closed connection makes the peer suspect, so check the timeouts at once.
+        """Check the timeouts at once, because a closed connection makes the peer suspect.
 
-        Not after a pause of this process: then first receive what the others sent meanwhile.
+        After a pause of this process the check waits until the messages that came meanwhile are received.
         """
         self._peer_sender.disconnected(member)
-        if self._service is not None and not self.node.links.is_linked(member):
+        if self._service is not None and not self.participant.links.is_linked(member):
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._service.disconnected(member, now_s)
@@ -193,14 +204,14 @@ class ReplicaRole:
                 self._service.tick(now_s)
             self._perform()
 
+    @override
     def directory_changed(self, directory: Directory) -> None:
-        """See ``NodeOwner``."""
         if self._service is not None:
             self._aim(self._service.replica.view)
             self._perform()
 
+    @override
     def tick(self, now_s: float) -> None:
-        """See ``NodeOwner``."""
         self._watch()
         self._ticked_at_s = now_s
         service, supervisor = self._service, self._supervisor
@@ -218,12 +229,13 @@ class ReplicaRole:
             self._wake_for_alarm(service)
         self._take_snapshot()
 
+    @override
     def broken(self, error: BaseException) -> None:
-        """See ``NodeOwner``. Also called when the executor or the disk has failed. The other replicas go on."""
-        self.node.end(error)
+        """End the role. This is also called when the executor or the disk has failed. The other replicas go on."""
+        self.participant.end(error)
 
+    @override
     def report(self, report: MemberReport) -> MemberReport:
-        """See ``NodeOwner``."""
         service = self._service
         if service is None:
             return report
@@ -246,11 +258,14 @@ class ReplicaRole:
         There may be two processes at one index: Ray may have restarted a member while the old process, cut off from
         Ray, still votes, or is paused with open connections. Asking both shows which one takes part.
         """
-        node = self.node
-        acceptors, replicas = node.directory.members_of(Role.ACCEPTOR), node.directory.members_of(Role.REPLICA)
-        listed = replicas.pop(node.me.index, node.me)
-        node.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
-        node.aim(Role.REPLICA, replicas.values())
+        participant = self.participant
+        acceptors, replicas = (
+            participant.directory.members_of(Role.ACCEPTOR),
+            participant.directory.members_of(Role.REPLICA),
+        )
+        listed = replicas.pop(participant.me.index, participant.me)
+        participant.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
+        participant.aim(Role.REPLICA, replicas.values())
         if self._service is not None:
             self._service.replica.set_members(tuple(acceptors.values()), tuple(replicas.values()))
             self._displace(self._service, listed)
@@ -261,9 +276,9 @@ class ReplicaRole:
         A passive replica gives up leadership and does not tick. Without ticks it could not step down later, so it must
         not become leader either: elections begin and go on only by ticks.
         """
-        was_displaced, self._is_displaced = self._is_displaced, listed != self.node.me
+        was_displaced, self._is_displaced = self._is_displaced, listed != self.participant.me
         if self._is_displaced and not was_displaced:
-            logger.warning("%s stands aside: %s has replaced it", self.node.me, listed)
+            logger.warning("%s stands aside: %s has replaced it", self.participant.me, listed)
             now_s = time.monotonic()
             service.replica.abdicate(now_s)
             service.tick(now_s)  # This tells the clients.
@@ -298,9 +313,9 @@ class ReplicaRole:
             self._coalescer.flush()
         if not self._flush_is_due and service.wants_flush():
             self._flush_is_due = True
-            asyncio.get_running_loop().call_soon(self._coalescer.run, self.node.fail_stop.step, self._flush)
+            asyncio.get_running_loop().call_soon(self._coalescer.run, self.participant.fail_stop.step, self._flush)
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
-            self._tell_standing(replica)
+            self._announce_changes(replica)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
         """Keep a new leader from executing before it has learned all earlier slots, which may have verdicts."""
@@ -320,16 +335,16 @@ class ReplicaRole:
             if self._snapshot_store is not None:
                 self._snapshot_store.discard()
 
-    def _tell_standing(self, replica: Replica) -> None:
+    def _announce_changes(self, replica: Replica) -> None:
         """Tell the registries of a new view, and of the beginning or end of a leadership."""
         if replica.view is not self._view:
             self._view = replica.view
-            logger.info("%s is in %s", self.node.me, self._view)
+            logger.info("%s is in %s", self.participant.me, self._view)
             self._aim(self._view)
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
-            logger.info("%s %s", self.node.me, "leads" if self._was_leader else "follows")
-        self.node.tell_registries()
+            logger.info("%s %s", self.participant.me, "leads" if self._was_leader else "follows")
+        self.participant.tell_registries()
         self._watch()
 
     def _watch(self) -> None:
@@ -338,7 +353,7 @@ class ReplicaRole:
 
     def measure(self) -> Meter:
         """Return this member's metrics. After it has left the ensemble, it knows none of the gauges."""
-        return self._monitor.measure(self._service if self.node.fault is None else None)
+        return self._monitor.measure(self._service if self.participant.fault is None else None)
 
     def _flush(self) -> None:
         """Propose the queued commands, at the end of the loop's turn."""
@@ -349,11 +364,11 @@ class ReplicaRole:
         self._perform()
 
     def _wake_for_alarm(self, service: Service) -> None:
-        """Flush when an alarm is due that comes before the next tick. A rate limiter loses what its alarms are late."""
+        """Set a timer for an alarm that is due before the next tick. Late alarms lower a rate limiter's rate."""
         if self._is_alarm_next and self._alarm is None:
             in_s = service.next_deadline_in_s(time.monotonic())
             if in_s is not None and in_s < 2 * TICK_INTERVAL_S:
-                step = self.node.fail_stop.step
+                step = self.participant.fail_stop.step
                 self._alarm = asyncio.get_running_loop().call_later(max(in_s, _LEAST_WAIT_S), step, self._ring, service)
 
     def _ring(self, service: Service) -> None:
@@ -363,7 +378,7 @@ class ReplicaRole:
             self._wake_for_alarm(service)  # The loop's timers may be a little early.
 
     def _take_snapshot(self) -> None:
-        """Take a snapshot if one is needed, or due to be tried."""
+        """Take a snapshot if one is needed, or if it is time to test that one can be taken."""
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             return
@@ -422,7 +437,7 @@ class ReplicaRole:
         if service is None:
             return
         if str(error) != service.state.trials.failure:
-            logger.warning("%s: %s", self.node.me, error)
+            logger.warning("%s: %s", self.participant.me, error)
         service.state.failed(str(error), now_s)
         if fault is None and error.object_id and is_long(service.replica.learner.log_bytes, self._config):
             fault = Verdict((error.object_id,), "__getstate__", f"has failed until the log was half full: {error}")
@@ -495,7 +510,7 @@ class SnapshotStore:
             self._begin(self._write(snapshot, kept, self._discards))
 
     def preserve(self) -> None:
-        """Keep the newest snapshot for good, as ``before-quarantine-SLOT``: later ones may lack an object."""
+        """Copy the newest snapshot to ``before-quarantine-SLOT``, because later ones may lack an object."""
         self._begin(self._preserve())
 
     async def _preserve(self) -> None:
@@ -545,7 +560,7 @@ class Replies:
     def __init__(
         self, links: Links, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
     ) -> None:
-        """If more than ``limit`` messages wait for a client, its connection is closed."""
+        """If more than ``limit`` messages wait for a client, the connection to that client is closed."""
         self._links = links
         self._limit = limit
         self._crowded = crowded

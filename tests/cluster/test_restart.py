@@ -16,8 +16,8 @@ from concoord_ray.cluster import records, restart
 from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
-    find_data,
     _moves_to_data,
+    find_data,
     judge,
     next_generation,
     scan_disk,

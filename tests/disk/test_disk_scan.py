@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.cluster import restart
 from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.disk.durable import FILE_NAME, DataIdentity, Votes, Watermark, set_aside, sound_rows
-from concoord_ray.disk.files import DataDirectory, DirectoryLock, is_locked, places_of
+from concoord_ray.disk.files import DataDirectory, DirectoryLock, is_locked, directories_of
 from concoord_ray.paxos.messages import Role
 from tests.disk.children import child
 from tests.disk.pieces import HIGH, accepted_slots, flip, opened
@@ -118,9 +118,9 @@ def test_a_replica_whose_only_directory_is_set_aside_during_the_scan_has_no_snap
     def set_aside_first(directory: Path) -> list[DataDirectory]:
         if directory == gone and gone.exists():
             set_aside(gone)
-        return places_of(directory)
+        return directories_of(directory)
 
-    monkeypatch.setattr(restart, "places_of", set_aside_first)
+    monkeypatch.setattr(restart, "directories_of", set_aside_first)
     kept = scanned(disk)
     assert kept.replicas == {1: NO_SNAPSHOT}
     assert votes_of(kept, 0).joined

@@ -34,7 +34,7 @@ class Undecided:
 
 
 def view_of(role: AcceptorRole) -> View:
-    return View(0, (role.node.me,), (0,))
+    return View(0, (role.participant.me,), (0,))
 
 
 async def until(condition: Any) -> None:
@@ -58,7 +58,7 @@ async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.Monk
             assert votes.manifest == manifest_of(it, view)
             sent.append(payload)
 
-    monkeypatch.setattr(role.node.links, "send", send)
+    monkeypatch.setattr(role.participant.links, "send", send)
     await role.start()
     asking = P1a(view, Ballot(1, 0, 1), 0)
     role.receive(LEADER, [asking])
@@ -91,7 +91,7 @@ def test_an_acceptor_with_a_view_first_writes_a_missing_manifest(
 async def check_it_answers_without_discovery(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
     role = AcceptorRole(it, PLACE, Undecided())
     sent: list[Member] = []
-    monkeypatch.setattr(role.node.links, "send", lambda to, _, **__: sent.append(to))
+    monkeypatch.setattr(role.participant.links, "send", lambda to, _, **__: sent.append(to))
     await role.start()
     role.receive(LEADER, [P1a(view_of(role), Ballot(1, 0, 1), 0)])
     await until(lambda: LEADER in sent)

@@ -83,7 +83,7 @@ def test_a_new_registry_makes_no_member_forgotten(process: Listener) -> None:
     assert process.knows(GATEWAY)
     process.hear(by=[REGISTRY._replace(incarnation=9)], for_s=FORGET_AFTER_S / 2 + EVERY_S)
     assert not process.knows(GATEWAY)
-    assert {member.incarnation for member in process.directory_cache._registry_reports} <= {8, 9}
+    assert {member.incarnation for member in process.directory_cache._push_periods} <= {8, 9}
 
 
 def test_no_member_is_forgotten_while_registries_are_silent(process: Listener) -> None:

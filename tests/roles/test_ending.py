@@ -35,7 +35,7 @@ class Bug(Exception):
 
 
 class Fragile:
-    """Implements ``roles.participant.NodeOwner``: fails in one of its steps."""
+    """Implements ``roles.participant.ParticipantOwner``: fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -73,17 +73,17 @@ class Fragile:
 def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
 
     async def scenario() -> None:
-        node = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner, tick_interval_s=0.01)
+        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner, tick_interval_s=0.01)
         if where == "tick":
-            await node.start()
+            await participant.start()
             await until(lambda: bool(owner.faults))
         for _ in range(2):
-            node.link_opened(PEER)
-            node.link_received(PEER, [encode(Leading())])
-            node.link_received(PEER, [encode(Directory(()))])
-            node.link_has_room(lambda: owner.tick(0.0))
-            node.link_closed(PEER)
-        await node.stop()
+            participant.link_opened(PEER)
+            participant.link_received(PEER, [encode(Leading())])
+            participant.link_received(PEER, [encode(Directory(()))])
+            participant.link_has_room(lambda: owner.tick(0.0))
+            participant.link_closed(PEER)
+        await participant.stop()
 
     owner = Fragile(where)
     asyncio.run(scenario())
@@ -97,10 +97,10 @@ def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     nonsense = [b"", b"\xc1", b"\x91" * 200_000, report.replace(b"a host", b"a\xffhost")]
 
     async def scenario() -> None:
-        node = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
+        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
         for payload in nonsense:
-            node.link_received(PEER, [payload, encode(Leading())])
-        await node.stop()
+            participant.link_received(PEER, [payload, encode(Leading())])
+        await participant.stop()
 
     owner = Fragile("nowhere")
     asyncio.run(scenario())
@@ -176,10 +176,10 @@ def test_a_broken_replica_ends_its_process_though_closing_its_links_fails(
 ) -> None:
     async def scenario() -> None:
         role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), HERE, NoDiscovery())
-        monkeypatch.setattr(role.node.links, "close", fail)
+        monkeypatch.setattr(role.participant.links, "close", fail)
         role.broken(StorageFailed("no space"))
         assert ends == []
-        leaving = role.node._leaving
+        leaving = role.participant._leaving
         assert leaving is not None
         await asyncio.wait([leaving], timeout=10)
 

@@ -51,12 +51,12 @@ class Ray:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         if self.registry is None:
             return {}
-        report = self.registry.node.own_report()
+        report = self.registry.participant.own_report()
         return {0: (report.address, report.member.incarnation)}
 
 
 class Idle:
-    """Implements ``roles.participant.NodeOwner``: a member that does nothing."""
+    """Implements ``roles.participant.ParticipantOwner``: a member that does nothing."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
     def connected(self, member: Member) -> None: ...
@@ -83,8 +83,8 @@ async def an_acceptor(ray: Ray) -> AcceptorRole:
 
 def silence(role: AcceptorRole | RegistryRole, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop a role from sending anything; its connections stay open."""
-    monkeypatch.setattr(role.node.links, "send", lambda *_: False)
-    monkeypatch.setattr(role.node.links, "broadcast", lambda *_: None)
+    monkeypatch.setattr(role.participant.links, "send", lambda *_: False)
+    monkeypatch.setattr(role.participant.links, "broadcast", lambda *_: None)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -97,8 +97,8 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def listed(registry: RegistryRole, watcher: AcceptorRole) -> Member | None:
     """Return the acceptor that the registry lists, as another member knows it."""
-    assert registry.node.me in watcher.node.links.members()
-    found = watcher.node.directory.find(Role.ACCEPTOR, 0)
+    assert registry.participant.me in watcher.participant.links.members()
+    found = watcher.participant.directory.find(Role.ACCEPTOR, 0)
     return None if found is None else found.member
 
 
@@ -110,18 +110,18 @@ def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.Mon
     async def test(ray: Ray) -> None:
         registry = await a_registry(ray)
         first = await an_acceptor(ray)
-        await until(lambda: first.node.directory.find(Role.ACCEPTOR, 0) is not None)
+        await until(lambda: first.participant.directory.find(Role.ACCEPTOR, 0) is not None)
         second = await an_acceptor(ray)
-        await until(lambda: registry.node.me in second.node.links.members())
+        await until(lambda: registry.participant.me in second.participant.links.members())
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, second) == first.node.me
+        assert listed(registry, second) == first.participant.me
         silence(first, monkeypatch)
-        await until(lambda: listed(registry, second) == second.node.me)
+        await until(lambda: listed(registry, second) == second.participant.me)
         monkeypatch.undo()  # The first reports again, but is not listed.
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, first) == second.node.me
+        assert listed(registry, first) == second.participant.me
         await second.stop()
-        await until(lambda: listed(registry, first) == first.node.me)
+        await until(lambda: listed(registry, first) == first.participant.me)
         await first.stop()
         await registry.stop()
 
@@ -132,13 +132,13 @@ def test_a_member_leaves_a_silent_registry_for_its_successor(monkeypatch: pytest
     async def test(ray: Ray) -> None:
         first = await a_registry(ray)
         acceptor = await an_acceptor(ray)
-        await until(lambda: first.node.me in acceptor.node.links.members())
+        await until(lambda: first.participant.me in acceptor.participant.links.members())
         second = await a_registry(ray)
         monkeypatch.setattr(registry_module, "exit_broken", lambda *_: None)
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert acceptor.node.links.members() == [first.node.me]
+        assert acceptor.participant.links.members() == [first.participant.me]
         silence(first, monkeypatch)
-        await until(lambda: acceptor.node.links.members() == [second.node.me])
+        await until(lambda: acceptor.participant.links.members() == [second.participant.me])
         for role in (acceptor, first, second):
             await role.stop()
 
@@ -154,8 +154,8 @@ def test_a_registry_ends_when_ray_has_started_another(monkeypatch: pytest.Monkey
         await asyncio.sleep(0.5)
         assert not ended
         second = await a_registry(ray)
-        await until(lambda: first.node.me in ended)
-        assert second.node.me not in ended
+        await until(lambda: first.participant.me in ended)
+        assert second.participant.me not in ended
         for role in (first, second):
             await role.stop()
 
@@ -176,7 +176,7 @@ def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
         await registry.stop()
         await asyncio.sleep(2 * FORGET_AFTER_S)
         registry = await a_registry(ray)
-        await until(lambda: registry.node.me in gateway.node.links.members())
+        await until(lambda: registry.participant.me in gateway.node.links.members())
         assert list(gateway.node.links.targets(Role.REPLICA)) == [replica.me]
         await until(lambda: not gateway.node.links.targets(Role.REPLICA))
         assert gateway.node.directory.find(Role.REPLICA, 0) is None

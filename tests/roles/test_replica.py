@@ -63,7 +63,7 @@ def replica() -> Any:
     role: Any = ReplicaRole(boot(Role.REPLICA), HostInfo("127.0.0.1", "node", 1), NoDiscovery())
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
-    core = Replica(role.node.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
+    core = Replica(role.participant.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
     role._service, role._supervisor, role._view = Service(core, Config(), now_s), FakeSupervisor(), view
     return role
 
@@ -76,9 +76,9 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
     async def main() -> None:
         role = replica()
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        role.node.links.opened(old)
+        role.participant.links.opened(old)
         assert old.sent == [NotLeader(None, has_quorum=True)]
-        role.node.links.opened(new)
+        role.participant.links.opened(new)
         assert new.sent == [NotLeader(None, has_quorum=True)]
         assert len(old.sent) == 1
 
@@ -88,7 +88,7 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
 def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     async def main() -> None:
         role = replica()
-        links, replies, service = role.node.links, role._replies, role._service
+        links, replies, service = role.participant.links, role._replies, role._service
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
         links.opened(old)
         old.has_room = False
@@ -131,7 +131,7 @@ def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) ->
         promise()
         role.tick(time.monotonic() + 1000.0)
         assert not core.is_leader
-        role._displace(role._service, role.node.me)
+        role._displace(role._service, role.participant.me)
         core.tick(core.election.deadline_s)
         assert core.election.standing is Standing.CANDIDATE
 

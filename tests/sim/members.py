@@ -340,7 +340,9 @@ class Discovery:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         await asyncio.sleep(self._ray.lag_s())
         reports = {
-            index: run_id.role.node.own_report() for index, run_id in self._ray.registries().items() if run_id.role
+            index: run_id.role.participant.own_report()
+            for index, run_id in self._ray.registries().items()
+            if run_id.role
         }
         return {index: (report.address, report.member.incarnation) for index, report in reports.items()}
 

@@ -52,7 +52,7 @@ class Members:
         for role, count in ((Role.REGISTRY, 1), (Role.ACCEPTOR, acceptors), (Role.REPLICA, replicas)):
             for index in range(count):
                 self.start(role, index)
-        voters = tuple(self.roles[Role.ACCEPTOR, index].node.me for index in range(acceptors))
+        voters = tuple(self.roles[Role.ACCEPTOR, index].participant.me for index in range(acceptors))
         self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas))))
         self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")
         self.client.learn(self.directory())
@@ -89,7 +89,7 @@ class Members:
         """Return the directory of all members."""
 
         async def reports() -> Directory:
-            return Directory(tuple(role.node.own_report() for role in self.roles.values()))
+            return Directory(tuple(role.participant.own_report() for role in self.roles.values()))
 
         return self._run(reports())
 
@@ -131,9 +131,9 @@ class Members:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         return Directory(
             tuple(
-                role.node.own_report()
+                role.participant.own_report()
                 for (kind, _), role in self.roles.items()
-                if kind is Role.REGISTRY and role.node._address is not None
+                if kind is Role.REGISTRY and role.participant._address is not None
             )
         ).registries()
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.disk.durable import retire_data
-from concoord_ray.disk.files import DirectoryLock, open_furthest, places_of, taken
+from concoord_ray.disk.files import DirectoryLock, open_furthest, directories_of, locked_by_others
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Role
 
@@ -60,8 +60,8 @@ def test_the_unlocked_directory_with_the_newest_data_is_opened(own: Path, first:
     both = [opened(own, come_to=first), opened(own, come_to=second)]
     for each in both:
         each.close()
-    assert opened(own).directory == places_of(own)[chosen - 1].directory
-    assert not taken(own, places_of(own)[chosen - 1].directory)  # The others are unlocked again.
+    assert opened(own).directory == directories_of(own)[chosen - 1].directory
+    assert not locked_by_others(own, directories_of(own)[chosen - 1].directory)  # The others are unlocked again.
 
 
 def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:
@@ -70,13 +70,13 @@ def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:
 
     with pytest.raises(StorageFailed):
         open_furthest(own, fail)
-    assert [place.number for place in places_of(own)] == [1]
+    assert [place.number for place in directories_of(own)] == [1]
 
 
 def test_directories_of_other_members_and_set_aside_ones_are_ignored(own: Path) -> None:
     for name in ("acceptor-1.corrupt-1", "acceptor-10", "acceptor-1.2"):
         own.with_name(name).mkdir()
-    assert [place.directory.name for place in places_of(own)] == ["acceptor-1", "acceptor-1.2"]
+    assert [place.directory.name for place in directories_of(own)] == ["acceptor-1", "acceptor-1.2"]
 
 
 def test_data_of_former_members_are_set_aside_and_do_not_pile_up(tmp_path: Path) -> None:
