@@ -121,7 +121,7 @@ class Caller(LeaderClient):
         if boot.role is not Role.CLIENT:
             raise ValueError(f"a caller is a client, not a {boot.role}")
         super().__init__(boot, None, discovery)
-        self.gateway = GatewayClient(self.node, gateway)
+        self.gateway = GatewayClient(self.participant, gateway)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
@@ -178,7 +178,7 @@ class Caller(LeaderClient):
 
         if call.deadline_s is not None and call.timer is None:
             left_s = max(0.0, call.deadline_s - time.monotonic())
-            call.timer = asyncio.get_running_loop().call_later(left_s, self.node.fail_stop.step, expire)
+            call.timer = asyncio.get_running_loop().call_later(left_s, self.participant.fail_stop.step, expire)
 
     def time_out(self, call: PendingCall) -> None:
         """Cancel a call whose caller still waits. The log decides whether it ends with its result or CallTimeout."""
@@ -271,7 +271,7 @@ class Caller(LeaderClient):
 
     def closed_error(self, *, may_have_run: bool) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
-        name, again = self.node.boot.name, "Get the object again with concoord.get(...)"
+        name, again = self.participant.boot.name, "Get the object again with concoord.get(...)"
         what = f"This process's connection to ensemble {name!r} was closed"
         if self.is_gone:
             what = f"The ensemble {name!r} was shut down or recovered"
@@ -471,7 +471,7 @@ class Caller(LeaderClient):
     def leader_address(self) -> tuple[Member, Address] | None:
         """Return the replica that leads and its address, None if none is known."""
         leader = None if self.requests.leader is None else self._replicas.get(self.requests.leader)
-        address = None if leader is None else self.node.links.targets(Role.REPLICA).get(leader)
+        address = None if leader is None else self.participant.links.targets(Role.REPLICA).get(leader)
         return None if leader is None or address is None else (leader, address)
 
     # Events of the participant.
@@ -552,6 +552,6 @@ class Caller(LeaderClient):
     @override
     def broken(self, error: BaseException) -> None:
         """Fail unfinished and later calls. The user's process continues."""
-        logger.critical("the connection to ensemble %r failed", self.node.boot.name, exc_info=error)
+        logger.critical("the connection to ensemble %r failed", self.participant.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))

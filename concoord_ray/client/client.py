@@ -180,16 +180,16 @@ class Client:
     @property
     def directory(self) -> Directory:
         """The members and their addresses, as far as this process knows."""
-        return self.caller.node.directory
+        return self.caller.participant.directory
 
     def learn(self, directory: Directory) -> None:
         """Merge a directory that was found by other means."""
-        self.on_loop(self.caller.node.learn, self.caller.node.me, directory)
+        self.on_loop(self.caller.participant.learn, self.caller.participant.me, directory)
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of its connections, for a forked child to close."""
         fast = self._fast_path.connection()
-        return [*self.caller.node.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
+        return [*self.caller.participant.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
 
     # Calls. Their ``flags`` are those of ``MethodFlag``.
 
@@ -344,7 +344,7 @@ class Client:
         return finalizer
 
     def _drain(self) -> None:
-        self.caller.node.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
+        self.caller.participant.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
         self._is_awake = False
@@ -379,7 +379,7 @@ class Client:
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)
-        watch = self.caller.node.fail_stop.watch
+        watch = self.caller.participant.fail_stop.watch
         tasks = [watch(self._loop.create_task(each)) for each in (self.caller.start(), self._supervise())]
         try:
             self._loop.run_forever()

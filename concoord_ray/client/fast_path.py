@@ -204,7 +204,7 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        has_tls = self._caller.node.links.has_tls
+        has_tls = self._caller.participant.links.has_tls
         return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:
@@ -214,7 +214,7 @@ class FastPath:
             in_background(self._connect, *leader)
 
     def _connect(self, leader: Member, address: Address) -> None:
-        boot = self._caller.node.boot
+        boot = self._caller.participant.boot
         identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
         try:
             connection = FastConnection(identity, boot.secret, leader, address, boot.config)

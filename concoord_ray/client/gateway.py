@@ -114,7 +114,7 @@ class GatewayRole(LeaderClient):
         """
         self._greeting = ShuttingDown()
         for client in self._clients:
-            self.node.send(client, self._greeting)
+            self.participant.send(client, self._greeting)
         await self.alone()
         self._has_left = True
         for mailbox in self._mailboxes.values():  # Results stay, for tasks that are still on their way.
@@ -136,7 +136,7 @@ class GatewayRole(LeaderClient):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            self.node.send(member, self._greeting)
+            self.participant.send(member, self._greeting)
 
     @override
     def disconnected(self, member: Member) -> None:
@@ -185,7 +185,7 @@ class GatewayRole(LeaderClient):
     @override
     def broken(self, error: BaseException) -> None:
         """Exit. Ray restarts the actor and runs the unfinished tasks again."""
-        exit_broken(self.node.me, error)
+        exit_broken(self.participant.me, error)
 
     def _mailbox(self, key: str) -> _Mailbox:
         return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))
@@ -210,15 +210,15 @@ class GatewayRole(LeaderClient):
 
     def _is_beside_members(self) -> bool:
         """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
-        nodes = (each.node_id for each in self.node.directory.members if each.member.role is not Role.GATEWAY)
-        return self._node_id in nodes and self.node.me.index == gateway_index(self._node_id)
+        nodes = (each.node_id for each in self.participant.directory.members if each.member.role is not Role.GATEWAY)
+        return self._node_id in nodes and self.participant.me.index == gateway_index(self._node_id)
 
     def _client_died(self, session: int) -> None:
         nonce = secrets.randbits(62) + 1
         self._dying[nonce] = session
         expiry = Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))
         self.requests.submit(Request(expiry), time.monotonic())
-        self.node.fail_stop.step(self.perform)
+        self.participant.fail_stop.step(self.perform)
 
 
 class GatewayClient:

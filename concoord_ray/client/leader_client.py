@@ -11,17 +11,17 @@ from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplic
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.participant import NodeOwner, Participant
+from concoord_ray.roles.participant import Participant, ParticipantOwner
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
 
 
-class LeaderClient(NodeOwner):
+class LeaderClient(ParticipantOwner):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
     def __init__(self, boot: Boot, host: HostInfo | None, discovery: Discovery) -> None:
-        self.node = Participant(boot, host, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+        self.participant = Participant(boot, host, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.
@@ -29,11 +29,11 @@ class LeaderClient(NodeOwner):
 
     async def start(self) -> None:
         """Begin to connect."""
-        await self.node.start()
+        await self.participant.start()
 
     async def stop(self) -> None:
         """Close all connections."""
-        await self.node.stop()
+        await self.participant.stop()
 
     def ended(self, ending: Ending) -> None:
         """Handle a call that ended."""
@@ -41,7 +41,7 @@ class LeaderClient(NodeOwner):
 
     def why_unreachable(self) -> Absence:
         """Return why no replica is connected."""
-        name, directory = self.node.boot.name, self.node.directory
+        name, directory = self.participant.boot.name, self.participant.directory
         status = f"concoord.status({name!r})"
         addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
         if addresses:
@@ -51,7 +51,7 @@ class LeaderClient(NodeOwner):
                 f"{status} shows which of them are alive. Check that the network lets this process connect to them; "
                 f"retry.",
             )
-        registries = self.node.registries_sought()
+        registries = self.participant.registries_sought()
         return Absence(
             f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
             f"{registries}. Replicas and acceptors may be healthy",
@@ -67,12 +67,12 @@ class LeaderClient(NodeOwner):
         requests = self.requests
         while requests.outbox or requests.endings:
             outbox, requests.outbox = requests.outbox, []
-            for each in in_bursts(outbox, self.node.boot.config) if len(outbox) > 1 else outbox:
+            for each in in_bursts(outbox, self.participant.boot.config) if len(outbox) > 1 else outbox:
                 index, message = each
                 if type(message) not in URGENT:
                     self._held.append(each)
                 elif (replica := self._replicas.get(index)) is not None:
-                    self.node.send(replica, message)
+                    self.participant.send(replica, message)
             self._send_held()
             endings, requests.endings = requests.endings, []
             for ending in endings:
@@ -84,7 +84,7 @@ class LeaderClient(NodeOwner):
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
         """
-        held, links, leader = self._held, self.node.links, self.requests.leader
+        held, links, leader = self._held, self.participant.links, self.requests.leader
         replica = None if leader is None else self._replicas.get(leader)
         while held:
             index, message = held[0]
@@ -92,7 +92,7 @@ class LeaderClient(NodeOwner):
                 if not links.has_room(replica):
                     links.when_room(replica, self._send_held)
                     return
-                self.node.send(replica, message)
+                self.participant.send(replica, message)
             held.popleft()
 
     @override
@@ -124,7 +124,7 @@ class LeaderClient(NodeOwner):
 
     @override
     def directory_changed(self, directory: Directory) -> None:
-        self.node.aim(Role.REPLICA, self.node.directory.members_of(Role.REPLICA).values())
+        self.participant.aim(Role.REPLICA, self.participant.directory.members_of(Role.REPLICA).values())
 
     @override
     def tick(self, now_s: float) -> None:

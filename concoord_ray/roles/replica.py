@@ -129,8 +129,8 @@ class ReplicaRole(ParticipantOwner):
         """Set the state to start from. Raises ConfigurationError if the replica has already begun without it."""
         if self._has_view:
             raise ConfigurationError(
-                f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without the recovered "
-                f"state. Call concoord.recover({self.participant.boot.name!r}) again."
+                f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without "
+                f"the recovered state. Call concoord.recover({self.participant.boot.name!r}) again."
             )
         self._seed = snapshot
         if self._snapshot_store is not None:

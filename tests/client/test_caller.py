@@ -146,7 +146,7 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
     process.look(10)
     assert process.commands() == [(1, EndTask("t"))]
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.caller.node.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.caller.participant.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     process.caller.tick(late_s)
     process.receive(Leading())
@@ -158,7 +158,7 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
 
 def test_an_expired_lease_ends_the_calls_that_await_its_loss(process: Process) -> None:
     lost, acquiring = process.begin(awaits_loss=True), process.begin()
-    ttl_s = process.caller.node.boot.config.session_ttl_s
+    ttl_s = process.caller.participant.boot.config.session_ttl_s
     process.caller.tick(time.monotonic() + ttl_s - 1)
     assert lost.ending is None
     process.caller.tick(time.monotonic() + ttl_s + 1)
@@ -196,7 +196,7 @@ def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Proc
 def test_each_connected_gateway_is_asked_to_watch_this_process(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process.caller.node.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
+    monkeypatch.setattr(process.caller.participant.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
 
     def told() -> list[tuple[int, int]]:
         watches = [message for to, message in process.taken() if to == GATEWAY]
@@ -283,7 +283,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 ) -> None:
     call = process.begin()
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.caller.node.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.caller.participant.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     process.caller.tick(late_s)
     with pytest.raises(OutcomeUnknown):
@@ -295,7 +295,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 
 def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Process) -> None:
     """Nobody would take a grant any more."""
-    grace_s = process.caller.node.boot.config.cancel_timeout_s
+    grace_s = process.caller.participant.boot.config.cancel_timeout_s
     call = process.begin()
     process.caller.time_out(call)
     process.caller.perform()
@@ -325,7 +325,7 @@ def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Proce
     with pytest.raises(CallTimeout, match="withdrawn"):
         call.result()
     process.taken()
-    process.caller.tick(time.monotonic() + process.caller.node.boot.config.cancel_timeout_s + 1)
+    process.caller.tick(time.monotonic() + process.caller.participant.boot.config.cancel_timeout_s + 1)
     assert [command for _, command in process.commands() if isinstance(command, Cancel)] == []
 
 
@@ -349,7 +349,7 @@ def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
     call = PendingCall(acquire("1"), readonly=False)
     caller.begin(call)
     caller.perform()
-    caller.tick(time.monotonic() + 2 * caller.node.boot.config.quorum_timeout_s)
+    caller.tick(time.monotonic() + 2 * caller.participant.boot.config.quorum_timeout_s)
     with pytest.raises(QuorumLost, match=r"heard of no replica.* registry 0, .* does not answer") as raised:
         call.result()
     assert "concoord.recover" not in str(raised.value)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.disk.durable import retire_data
-from concoord_ray.disk.files import DirectoryLock, open_furthest, directories_of, locked_by_others
+from concoord_ray.disk.files import DirectoryLock, directories_of, locked_by_others, open_furthest
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Role
 
@@ -49,10 +49,10 @@ def test_locked_directories_are_skipped(own: Path) -> None:
     second = opened(own)
     assert second.directory == own.with_name("acceptor-1.2")
     assert second.reach == -1
-    assert taken(own, second.directory) == [own]
+    assert locked_by_others(own, second.directory) == [own]
     assert opened(own).directory == own.with_name("acceptor-1.3")
     first.close()
-    assert taken(own, second.directory) == [own.with_name("acceptor-1.3")]
+    assert locked_by_others(own, second.directory) == [own.with_name("acceptor-1.3")]
 
 
 @pytest.mark.parametrize(("first", "second", "chosen"), [(4, -1, 1), (4, 5, 2), (5, 4, 1), (4, 4, 2)])

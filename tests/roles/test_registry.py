@@ -171,15 +171,15 @@ def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
         await replica.start()
         gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
         await gateway.start()
-        await until(lambda: gateway.node.links.is_linked(replica.me))
+        await until(lambda: gateway.participant.links.is_linked(replica.me))
         await replica.stop()
         await registry.stop()
         await asyncio.sleep(2 * FORGET_AFTER_S)
         registry = await a_registry(ray)
-        await until(lambda: registry.participant.me in gateway.node.links.members())
-        assert list(gateway.node.links.targets(Role.REPLICA)) == [replica.me]
-        await until(lambda: not gateway.node.links.targets(Role.REPLICA))
-        assert gateway.node.directory.find(Role.REPLICA, 0) is None
+        await until(lambda: registry.participant.me in gateway.participant.links.members())
+        assert list(gateway.participant.links.targets(Role.REPLICA)) == [replica.me]
+        await until(lambda: not gateway.participant.links.targets(Role.REPLICA))
+        assert gateway.participant.directory.find(Role.REPLICA, 0) is None
         await gateway.stop()
         await registry.stop()
 

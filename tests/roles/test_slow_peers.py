@@ -229,8 +229,8 @@ def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: py
             client.perform()
 
         links = FakeLinks()
-        monkeypatch.setattr(client.node.links, "has_room", links.has_room)
-        monkeypatch.setattr(client.node.links, "when_room", links.when_room)
+        monkeypatch.setattr(client.participant.links, "has_room", links.has_room)
+        monkeypatch.setattr(client.participant.links, "when_room", links.when_room)
         client.connected(LEADER)
         client.receive(LEADER, [Leading()])
         links.crowded.add(LEADER)

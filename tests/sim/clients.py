@@ -145,7 +145,7 @@ class ClientProcess:
 
         def take() -> None:
             if self.caller is not None:
-                self.caller.node.fail_stop.step(run, self.caller)
+                self.caller.participant.fail_stop.step(run, self.caller)
 
         self.process.call_soon(take)
 

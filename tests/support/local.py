@@ -47,7 +47,7 @@ class LocalEnsemble:
         self.executor = StateMachine(about.ensemble, about.config)
         self.client = Client(about, NoDiscovery(), "a test")
         self._caller = self.client.caller
-        self._caller.node.send = self._send  # type: ignore[method-assign]
+        self._caller.participant.send = self._send  # type: ignore[method-assign]
         self._is_leading = True
         #: Another process's session, and the number of its commands.
         self._other, self._others = 0, 0
