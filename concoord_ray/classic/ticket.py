@@ -14,6 +14,7 @@ the members, since they unpickle arguments.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import hashlib
 import hmac
@@ -22,7 +23,6 @@ import os
 import random
 import re
 import secrets
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -33,9 +33,6 @@ import msgspec
 from Cryptodome.Cipher import ChaCha20_Poly1305
 
 from concoord_ray.classic.addresses import is_loopback, numeric, resolve
-
-# Older data directories name these classes by this module.
-from concoord_ray.classic.endpoints import Endpoints, Served, _Leased  # noqa: F401
 from concoord_ray.errors import (
     CallTimeout,
     ConcoordError,
@@ -43,8 +40,8 @@ from concoord_ray.errors import (
     ProtocolViolation,
     Unauthorized,
 )
+from concoord_ray.net.blocking import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection
-from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
 from concoord_ray.net.links import Listener
 from concoord_ray.net.sockets import new_event_loop
@@ -316,29 +313,21 @@ def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
             f"{address} is not dialed without a token, since whoever answers there could run code here: set "
             f"{TOKEN_VARIABLE}, or give the token, as on the side of the ensemble."
         )
-    key, until_s = (token or _NO_TOKEN).key, time.monotonic() + timeout_s
-    with socket.create_connection(address, timeout_s) as connection:
-        if connection.getsockname() == connection.getpeername():  # A port without a listener can connect to itself.
-            raise ConnectionRefusedError("nobody listens there")
-        receive = _Frames(connection, until_s).next
-        handshake = ConnectorHandshake(_identity(), key)
-        connection.sendall(frame(handshake.start()))
-        step = handshake.receive(receive())
-        while step.error is None and step.peer is None:
-            connection.sendall(frame(step.reply or b""))
-            step = handshake.receive(receive())
-        if isinstance(step.error, Unauthorized):
-            raise Unauthorized(
-                f"{address} has a different token from this process, or one of the two has none: set {TOKEN_VARIABLE} "
-                f"to the same string on both sides."
-            )
-        if step.error is not None:
-            raise ConfigurationError(
-                f"{address} is not an endpoint that this process can use: {step.error}"
-            ) from step.error
-        asked = secrets.token_bytes(_NONCE_BYTES)
-        connection.sendall(frame(_encode(_Ask(asked))))
-        sealed = _decode_sealed(receive())
+    key, asked = (token or _NO_TOKEN).key, secrets.token_bytes(_NONCE_BYTES)
+    handshake = ConnectorHandshake(_identity(), key)
+    try:
+        with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s)) as connection:
+            connection.send(_encode(_Ask(asked)))
+            sealed = _decode_sealed(connection.receive()[0])
+    except Unauthorized:
+        raise Unauthorized(
+            f"{address} has a different token from this process, or one of the two has none: set {TOKEN_VARIABLE} "
+            f"to the same string on both sides."
+        ) from None
+    except ProtocolViolation as error:
+        raise ConfigurationError(f"{address} is not an endpoint of an ensemble: {error}") from error
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{address} is not an endpoint that this process can use: {error}") from error
     try:
         data = _cipher(key, asked, sealed.nonce).decrypt_and_verify(sealed.data, sealed.proof)
     except ValueError as error:
@@ -347,30 +336,3 @@ def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
     if answer.ticket is None:
         raise _NotReady(answer.reason)
     return answer.ticket
-
-
-class _Frames:
-    """Reads frames from a socket, up to a deadline."""
-
-    def __init__(self, connection: socket.socket, until_s: float) -> None:
-        self._connection = connection
-        self._until_s = until_s
-        self._feed = FrameParser(_MAX_FRAME_BYTES).feed
-        self._payloads: list[bytes] = []
-
-    def next(self) -> bytes:
-        """Return the next frame. Raises OSError if it does not come in time, or not at all."""
-        while not self._payloads:
-            left_s = self._until_s - time.monotonic()
-            if left_s <= 0:
-                raise TimeoutError("it does not answer")
-            self._connection.settimeout(left_s)
-            data = self._connection.recv(1 << 16)
-            if not data:
-                raise ConnectionResetError("it has closed the connection")
-            try:
-                self._payloads += self._feed(data)
-            except ProtocolViolation as error:
-                host, port = self._connection.getpeername()[:2]
-                raise ConfigurationError(f"{Address(host, port)} is not an endpoint of an ensemble: {error}") from error
-        return self._payloads.pop(0)

@@ -21,13 +21,11 @@ from collections.abc import Callable
 from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import PARKS, PendingCall
 from concoord_ray.config import Config
-from concoord_ray.errors import (
-    ConcoordError,
-)
+from concoord_ray.errors import ConcoordError
+from concoord_ray.net.blocking import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
-from concoord_ray.net.frames import FrameParser, frame, pack_length
+from concoord_ray.net.frames import pack_length
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
-from concoord_ray.net.sockets import PEER_TIMEOUT_S, notice_death
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.commands import REFUSED, Entry
 from concoord_ray.protocol.messages import Burst, Busy, NotLeader, Read, Reply, Request
@@ -44,44 +42,20 @@ _OPEN_AGAIN_S = 1.0
 PATIENCE_S = 0.1
 #: After this time ``end_if_late`` closes the connection under a call.
 _LATE_S = 2 * PATIENCE_S
-_READ_BYTES = 64 << 10
 
 
-class FastConnection:
-    """A blocking connection to the leader, which one call uses at a time."""
+class FastConnection(BlockingConnection):
+    """A connection to the leader on which one exchange costs two system calls: one to send, and one to read."""
 
     def __init__(self, identity: PeerIdentity, secret: bytes, leader: Member, address: Address, config: Config) -> None:
         """Connect. Raises OSError, or ConcoordError if the handshake fails."""
         self.leader = leader
         self._late_at_s = math.inf
-        self._parser = FrameParser(config.max_frame_bytes)
-        self._sock = socket.create_connection(address, timeout=HANDSHAKE_TIMEOUT_S)
-        try:
-            notice_death(self._sock, PEER_TIMEOUT_S)
-            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._shake_hands(ConnectorHandshake(identity, secret, leader))
-        except BaseException:
-            self._sock.close()
-            raise
+        handshake = ConnectorHandshake(identity, secret, leader)
+        super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
+        # From now on the kernel times the reads. Python's own timeout would cost another system call for each.
         self._sock.settimeout(None)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(PATIENCE_S * 1e6)))
-
-    def __del__(self) -> None:
-        """Close the connection, which an interrupted call may have dropped."""
-        if hasattr(self, "_sock"):
-            self._sock.close()
-
-    def _shake_hands(self, handshake: ConnectorHandshake) -> None:
-        self._sock.sendall(frame(handshake.start()))
-        while True:
-            for payload in self._read():
-                step = handshake.receive(payload)
-                if step.reply is not None:
-                    self._sock.sendall(frame(step.reply))
-                if step.error is not None:
-                    raise step.error
-                if step.peer is not None:
-                    return  # What follows in the same read says that the replica leads.
 
     def exchange(self, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
         """Send an entry and return its reply; ``Busy`` if the replica did not take it, None if the reply is late.
@@ -95,7 +69,7 @@ class FastConnection:
         while True:
             try:
                 payloads = self._read()
-            except BlockingIOError:  # The kernel's timeout: Python's own would cost another system call each time.
+            except BlockingIOError:  # The kernel's timeout.
                 return None
             for payload in payloads:
                 message = decode(payload)
@@ -113,20 +87,6 @@ class FastConnection:
         if time.monotonic() > self._late_at_s:
             with contextlib.suppress(OSError):  # It is closed.
                 self._sock.shutdown(socket.SHUT_RDWR)
-
-    def _read(self) -> list[bytes]:
-        data = self._sock.recv(_READ_BYTES)
-        if not data:
-            raise ConnectionResetError("the replica has closed the connection")
-        return self._parser.feed(data)
-
-    def descriptor(self) -> int:
-        """Return the file descriptor of the socket, -1 once it is closed."""
-        return self._sock.fileno()
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._sock.close()
 
 
 def _answers(message: Request | Read | Reply, entry: Entry) -> bool:

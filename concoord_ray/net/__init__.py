@@ -7,6 +7,7 @@
   one ``closed``.
 - ``links``: a ``Listener`` accepts connections, a ``Dialer`` keeps one to one target open, and ``Links`` holds all
   connections of a process.
+- ``blocking``: a connection for a thread that waits for each answer itself, without an event loop.
 
 Delivery is not guaranteed: what was in flight when a connection ended may or may not have arrived. Retries belong to
 the layers above. After the handshake nothing in this package decodes or unpickles a payload.
