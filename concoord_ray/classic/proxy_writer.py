@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import ast
 import contextlib
-import functools
 import hashlib
 import inspect
 import keyword
@@ -85,11 +84,8 @@ _INSIDES = re.compile(
     r"|Formatter|ForwardRef|evaluate_forward_ref|get_annotations|get_type_hints|singledispatch(method)?"
 )
 _DUNDER = re.compile(r"__(\w+)__")
-#: Syntax with local variables of its own.
-_SCOPES = (
-    *(ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda),
-    *(ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
-)
+#: Attributes by which a harmless module may expose a harmful one, as ``random._os`` does.
+_HARMFUL_ATTRIBUTES = frozenset({"_os", "_sys", "bltns", "builtins", "os", "sys"})
 
 _LINE_LENGTH = 88
 #: The module with the base class and decorators of proxies.
@@ -231,10 +227,14 @@ class Harm(NamedTuple):
 def find_harm(source: Path, folder: Path) -> list[Harm]:
     """Check a module, its packages, and what it imports from its own directory or from ``folder``.
 
-    This is a lint for code from elsewhere, not a sandbox: deliberate attacks can get past it. It accepts what
-    replicated classes need: modules that reach neither out of the process nor into its internals, this package's
-    modules for such classes, and the modules beside the class, which are checked too. Names that lead further are
-    refused wherever they are written.
+    This is a lint for code from elsewhere, not a sandbox: deliberate attacks can get past it. It has two rules:
+
+    - A module may import only modules that reach neither out of the process nor into its internals, this package's
+      modules for replicated classes, and the modules beside it, which are checked too.
+    - Banned names, such as ``eval`` and ``__globals__``, are refused wherever they are written.
+
+    It does not follow what a name stands for. So it misses ``queue.threading``: a harmful module that is reached as an
+    attribute of a harmless one.
 
     ``folder`` is the directory in which the module's full name begins. Raises OSError or SyntaxError if a file cannot
     be read.
@@ -263,12 +263,6 @@ class _HarmFinder(ast.NodeVisitor):
         self.others: list[Path] = []
         self._file = file
         self._folder = folder
-        #: The imported modules, by their local names.
-        self._modules: dict[str, str] = {}
-        #: The local variables of the enclosing functions, which may hide a module's name.
-        self._variables: list[set[str]] = []
-        for node in ast.walk(tree):
-            self._note_modules(node)
         self.visit(tree)
 
     def _note(self, node: ast.AST, what: str) -> None:
@@ -277,17 +271,6 @@ class _HarmFinder(ast.NodeVisitor):
             self.found.append(harm)
 
     # Imports.
-
-    def _note_modules(self, node: ast.AST) -> None:
-        if isinstance(node, ast.Import):
-            for each in node.names:
-                top = each.name.partition(".")[0]
-                self._modules[each.asname or top] = each.name if each.asname else top
-        elif isinstance(node, ast.ImportFrom):
-            for each in node.names:
-                module = _module_in("." * node.level + (node.module or ""), each.name)
-                if module is not None:
-                    self._modules[each.asname or each.name] = module
 
     def visit_Import(self, node: ast.Import) -> None:
         """Check the imported modules."""
@@ -305,7 +288,8 @@ class _HarmFinder(ast.NodeVisitor):
             else:  # The name may be a module of a package.
                 self.others += _run_by_import(folder, [*node.module.split("."), each.name])
             self._judge_name(node, each.name)
-            self._judge_member(node, "." * node.level + (node.module or ""), each.name)
+            if node.level == 0 and node.module is not None and _is_harmless(node.module):
+                self._judge_imported_name(node, node.module, each.name)
 
     def _judge_module(self, node: ast.AST, name: str, folder: Path, *, is_relative: bool = False) -> None:
         """Check a module. The author's own is checked as source, even if it has the name of a harmless one."""
@@ -314,22 +298,18 @@ class _HarmFinder(ast.NodeVisitor):
         if not own and (is_relative or not _is_harmless(name)):
             self._note(node, f"imports {name}, which is not among the modules that are known to do no harm")
 
-    # Names.
+    def _judge_imported_name(self, node: ast.AST, module: str, name: str) -> None:
+        """Check ``from module import name``, where the module itself is harmless."""
+        member = vars(import_module(module)).get(name)  # ``vars`` imports none of our public names.
+        if isinstance(member, ModuleType):
+            if not _is_harmless(member.__name__):
+                self._note(node, f"imports {module}.{name}, a module that could do harm")
+        elif name.startswith("_") and not _DUNDER.fullmatch(name):
+            self._note(node, f"imports {module}.{name}, which is private")
+        elif module in ("concoord", "concoord_ray") and not _is_for_classes(name):
+            self._note(node, f"imports {module}.{name}, which is not for replicated classes")
 
-    def visit(self, node: ast.AST) -> None:
-        """Check a node in its scope. Decorators and defaults belong to the enclosing one."""
-        if not isinstance(node, _SCOPES):
-            super().visit(node)
-            return
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)):
-            for each in (*getattr(node, "decorator_list", ()), *node.args.defaults, *node.args.kw_defaults):
-                if each is not None:
-                    self.visit(each)
-        inside = list(ast.walk(node))
-        own = {each.id for each in inside if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
-        self._variables.append(own | {each.arg for each in inside if isinstance(each, ast.arg)})
-        super().visit(node)
-        self._variables.pop()
+    # Names.
 
     def visit_Name(self, node: ast.Name) -> None:
         """Check a variable, also one that is only passed on."""
@@ -339,27 +319,15 @@ class _HarmFinder(ast.NodeVisitor):
             self._note(node, f"uses {node.id}")
         else:
             self._judge_name(node, node.id)
-            self._judge_value(node)
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
-        """Check an attribute, and the expression before it."""
-        self._judge_value(node)
-        self._judge_attribute(node)
-
-    def _judge_attribute(self, node: ast.Attribute) -> None:
-        """Check an attribute's name. On ``self``, ``__dict__`` and the names of modules are allowed."""
-        module = self._module(node.value)
+        """Check an attribute's name. ``self.__dict__``, ``self.os`` and the like are the object's own, and allowed."""
         is_own = isinstance(node.value, ast.Name) and node.value.id == "self"
         if not is_own or node.attr != "__dict__":
             self._judge_name(node, node.attr)
-        if module is not None:
-            self._judge_member(node, module, node.attr)
-        elif node.attr in ("_os", "_sys", "builtins", "os", "sys") and not is_own:
+        if node.attr in _HARMFUL_ATTRIBUTES and not is_own:
             self._note(node, f"uses .{node.attr}, which may be a module that could do harm")
-        if module is None:
-            self.visit(node.value)
-        elif isinstance(node.value, ast.Attribute):
-            self._judge_attribute(node.value)
+        self.visit(node.value)
 
     def visit_MatchClass(self, node: ast.MatchClass) -> None:
         """Check the attributes that a pattern names."""
@@ -393,30 +361,6 @@ class _HarmFinder(ast.NodeVisitor):
         if (special and special[1] not in _SPECIAL) or _INSIDES.fullmatch(name):
             self._note(node, f"uses {name}, which gives access to code that could do harm")
 
-    # Members of modules.
-
-    def _module(self, node: ast.expr) -> str | None:
-        """Return the module that an expression refers to, None if none."""
-        if isinstance(node, ast.Name):
-            return None if any(node.id in names for names in self._variables) else self._modules.get(node.id)
-        module = self._module(node.value) if isinstance(node, ast.Attribute) else None
-        return _module_in(module, node.attr) if module is not None and isinstance(node, ast.Attribute) else None
-
-    def _judge_value(self, node: ast.expr) -> None:
-        """Refuse a module that is passed on: what is used of it could not be seen."""
-        module = self._module(node)
-        if module is not None:
-            self._note(node, f"uses the module {module.strip('.')} as a value, so its use cannot be checked")
-
-    def _judge_member(self, node: ast.AST, module: str, name: str) -> None:
-        inner = _module_in(module, name)
-        if inner is not None and not _is_harmless(inner) and not inner.startswith("."):
-            self._note(node, f"uses {module}.{name}, a module that could do harm")
-        elif _is_harmless(module) and name.startswith("_") and not _DUNDER.fullmatch(name):
-            self._note(node, f"uses {module}.{name}, which is private")
-        elif module in ("concoord", "concoord_ray") and inner is None and not _is_for_classes(name):
-            self._note(node, f"uses {module}.{name}, which is not for replicated classes")
-
 
 def _is_harmless(module: str) -> bool:
     """Return whether a module is known to be harmless."""
@@ -427,19 +371,6 @@ def _is_harmless(module: str) -> bool:
 def _is_for_classes(name: str) -> bool:
     is_error = isinstance(getattr(errors, name, None), type)
     return name in _OUR_FUNCTIONS or name in objects.__all__ or is_error
-
-
-@functools.cache
-def _module_in(module: str, name: str) -> str | None:
-    """Return the module that ``name`` refers to in another module; None if it is something else.
-
-    The author's own modules are not imported for this: there the name is one of its modules, or a harmless one it has
-    imported.
-    """
-    if module.strip(".") == "" or not _is_harmless(module):
-        return f"{module}.{name}" if module.strip(".") == "" else name if name in _HARMLESS_MODULES else None
-    member = vars(import_module(module)).get(name)  # ``vars`` imports none of our public names.
-    return member.__name__ if isinstance(member, ModuleType) else None
 
 
 # The source of a proxy.
