@@ -37,7 +37,7 @@ _OURS = __name__.partition(".")[0]
 _FOLDER = Path("dist")
 #: Packages that the client side imports. It uses Python's own event loop.
 _OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typing_extensions")
-#: Files of a package that are never imported.
+#: Files of a dependency that are never imported. This package itself is copied whole.
 _LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
 _LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
 #: The earliest time that a zip file can have. It is fixed, so that the same contents make the same file.

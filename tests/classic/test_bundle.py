@@ -87,7 +87,8 @@ def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     own = {
         name
         for name in names
-        if name.partition("/")[0] not in ("Cryptodome", "cloudpickle", "concoord_ray", "dns", "msgspec")
+        if name.partition("/")[0]
+        not in ("Cryptodome", "cloudpickle", "concoord_ray", "dns", "msgspec", "typing_extensions.py")
     }
     assert {name for name in own if ".dist-info" not in name} == {
         "semaphoreproxy.py", "kiosk/__init__.py", "kiosk/bank.py", "kiosk/bankproxy.py", "kiosk/money.py", "taxes.py",
