@@ -44,7 +44,7 @@ def has_fixed_places(cls: type) -> bool:
 def known_fields(cls: type) -> tuple[str, ...]:
     """Return ``fields_of`` a class, computed once; also of one that was received and has no attributes yet."""
     version = sent_version(cls)
-    if version is not None and version.fields is not None:
+    if version is not None:
         return version.fields
     if cls not in _known:
         _known[cls] = fields_of(cls)

@@ -122,17 +122,15 @@ class ClassTable:
             self.imported[package_of(module)] = None
         return found
 
-    def _named(self, place: str, sent: Version) -> list[Any]:
-        """Return the group's classes of a name. Logs of format 6 are replayed by their rule: the object's own only."""
-        if sent.fields is None:
-            return [names[place] for names in self._names[:1] if place in names]
+    def _named(self, place: str) -> list[Any]:
+        """Return the group's classes of a name."""
         named = [names[place] for names in self._names if place in names]
         return [imported(*place.split(":"))] if not named and package_of(place) in self._installed else named
 
     def _known(self, version: Version) -> Any:
         """Return the class to use for a version, None if it has to be defined."""
-        named = self._named(version.place, version)
-        known = next((each for each in named if self._replaces or version.fields in (None, known_fields(each))), None)
+        named = self._named(version.place)
+        known = next((each for each in named if self._replaces or version.fields == known_fields(each)), None)
         if named and known is not named[0]:
             self._edited[version.place] = named
         if known is None:
@@ -146,7 +144,7 @@ class ClassTable:
         """Return the version of a class whose code uses the group's classes instead of those that it was sent with."""
         uses = []
         for place, sent in version.uses if self._names else ():
-            named = self._named(place, version)
+            named = self._named(place)
             uses.append((place, (sent_version(named[0]) or Version(b"installed", "")).id if named else sent))
         others = [id_ for place, id_ in uses if (place, id_) not in version.uses]
         if not others:

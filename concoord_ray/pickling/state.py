@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from concoord_ray.pickling.resolving import ClassTable
 from concoord_ray.pickling.shared_memory import Memories, reducers, with_own_cells
 from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
-from concoord_ray.pickling.versions import is_dispatcher, sent_version
+from concoord_ray.pickling.versions import Version, fields_of, is_dispatcher, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -84,10 +84,9 @@ class StatePickler(CodePickler):
             self.dispatch_table[kind] = reducer
         return reduced
 
-    def _identity(self, obj: Any, drawn: str) -> Any:
+    def _identity(self, obj: Any, drawn: Any) -> Any:
         """See ``CodePickler``. A class that a method has created equals no other, also if their code is the same."""
-        version = sent_version(obj)
-        return drawn if version is None else tuple(version)
+        return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
 
 
 def named(info: ObjectInfo) -> str:

@@ -418,7 +418,7 @@ class _OwnTypes:
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
-        if own is None or version.fields in (None, known_fields(own)) or issubclass(own, BaseException):
+        if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
             return own
         if version.place:
             self.edited[version.place] = own

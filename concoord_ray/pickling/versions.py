@@ -185,8 +185,8 @@ class Version(NamedTuple):
     place: str
     #: Place and id of each class that its code reaches.
     uses: tuple[tuple[str, bytes], ...] = ()
-    #: See ``fields_of``. None in logs that were written with state format 6.
-    fields: tuple[str, ...] | None = None
+    #: See ``fields_of``.
+    fields: tuple[str, ...] = ()
 
 
 #: Each class's version, after the ``_methods`` that it was computed from: None if it is never computed again.

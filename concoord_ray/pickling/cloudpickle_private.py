@@ -1,0 +1,114 @@
+"""Wrap all private names of cloudpickle and of Python's pickle that this package needs. No other module uses them.
+
+There are no fallbacks. Stored data depend on these names too: a pickle of a class names cloudpickle's functions, and
+passes their arguments by position. So the requirement on cloudpickle has an upper bound. ``make versions`` checks that
+the oldest and the newest allowed release work, and that each reads what the other wrote. Run it when you raise the
+bound.
+
+Elsewhere ruff refuses the private modules (``TID251``), and ``tests/package/test_house.py`` refuses private attributes.
+
+A *reduction* is the tuple that ``__reduce__`` returns: (function, its arguments, state, ...).
+"""
+
+from __future__ import annotations
+
+import copyreg
+import pickle
+from collections.abc import Callable, Collection, Mapping
+from pickle import _Unpickler
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, ClassVar
+
+from cloudpickle import cloudpickle
+
+# The functions that pickles call. An unpickler can replace them, see ``values.Makers``.
+
+#: (module name) -> module
+import_module: Callable[[str], ModuleType] = cloudpickle.subimport
+#: (metaclass, name, bases, namespace, class id, extra) -> class without attributes
+make_empty_class: Callable[..., Any] = cloudpickle._make_skeleton_class
+#: (bases, name, qualified name, values by member name, module, class id, extra) -> enum without methods
+make_empty_enum: Callable[..., Any] = cloudpickle._make_skeleton_enum
+#: (name, bound, constraints, covariant, contravariant, class id) -> TypeVar
+make_typevar: Callable[..., Any] = cloudpickle._make_typevar
+#: (empty class or enum, (attributes, slots)) -> the class, now with its attributes
+fill_class: Callable[..., Any] = cloudpickle._class_setstate
+
+#: The position of the class id among the arguments of each function that has one. cloudpickle draws the id at random,
+#: and with None it creates a class that it does not remember. Our picklers put a ``Version`` there.
+CLASS_ID_POSITION = {make_empty_class: 4, make_empty_enum: 5, make_typevar: 5}
+
+#: cloudpickle's reducers, by type.
+REDUCERS: Mapping[type, Callable[[Any], Any]] = cloudpickle.Pickler._dispatch_table
+reduce_typevar: Callable[[Any], Any] = cloudpickle._typevar_reduce
+#: Returns the names of all slots of a class, as pickle sees them.
+slot_names: Callable[[type], list[str]] = vars(copyreg)["_slotnames"]
+
+
+def pickled_name(function: Callable[..., Any]) -> tuple[str, str]:
+    """Return the module and name by which pickles refer to a function."""
+    return function.__module__, function.__name__
+
+
+def pickles_by_value(code: Any) -> bool:
+    """Return whether cloudpickle would copy a class, function, module or other named object, and not just name it."""
+    if issubclass(type(code), (type, FunctionType, ModuleType)):
+        return not cloudpickle._should_pickle_by_reference(code)
+    found = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
+    return found is None or cloudpickle._is_registered_pickle_by_value(found[0])
+
+
+def has_class_id(cls: type) -> bool:
+    """Return whether cloudpickle has drawn an id for a class, which it does when it first copies the class."""
+    return cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
+
+
+def global_names(code: CodeType) -> Collection[str]:
+    """Return the names of the globals that bytecode uses, also in nested functions. These are pickled with it."""
+    names: Collection[str] = cloudpickle._extract_code_globals(code)
+    return names
+
+
+def copies_function(reduction: Any) -> bool:
+    """Return whether the result of ``reducer_override`` is cloudpickle's reduction of a function by value."""
+    return reduction is not NotImplemented and reduction[0] is cloudpickle._make_function
+
+
+def with_globals(reduction: Any, namespace: Any) -> Any:
+    """Return the reduction of a function, changed so that the function is restored with ``namespace`` as globals."""
+    make, (code, _, *arguments), *more = reduction
+    return make, (code, namespace, *arguments), *more
+
+
+def with_own_cells(reduction: Any, function: FunctionType) -> Any:
+    """Return the reduction of a function, changed so that it has the cells of the closure, and not their values.
+
+    Two nested functions that share a variable then still share it when they are restored.
+    """
+    make, (code, namespace, name, defaults, _), (attributes, slots), *more = reduction
+    slots["__closure__"] = None
+    return make, (code, namespace, name, defaults, function.__closure__), (attributes, slots), *more
+
+
+class ConvertingUnpickler(_Unpickler):
+    """Python's slow unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
+
+    def __init__(self, file: Any, finder: Any, convert: Callable[[Any], Any]) -> None:
+        """``finder`` is a ``values.Finder``."""
+        super().__init__(file)
+        vars(self).update(find_class=finder.find_class, persistent_load=finder.persistent_load)
+        self._convert = convert
+
+    def _new(self: Any) -> None:
+        self.load_newobj()
+        if issubclass(type(self.stack[-1]), tuple):
+            self.stack[-1] = self._convert(self.stack[-1])
+
+    def _build(self: Any) -> None:
+        self.load_build()
+        built = self.stack[-1]
+        converted = self.stack[-1] = self._convert(built)
+        if converted is not built:
+            self.memo[next(key for key in reversed(self.memo) if self.memo[key] is built)] = converted
+
+    dispatch: ClassVar[dict[int, Any]] = {**_Unpickler.dispatch, pickle.NEWOBJ[0]: _new, pickle.BUILD[0]: _build}
