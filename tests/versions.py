@@ -1,7 +1,7 @@
-"""``make versions``: test the package on the oldest Ray that it supports, and on the newest.
+"""``make versions``: test the package on the oldest and the newest Ray and cloudpickle that it supports.
 
-Each has an environment of its own below ``.venv``, and takes about a minute once that is there. ``python -m
-tests.versions 2.50.0 2.55.1`` tries others.
+Each Ray has an environment of its own below ``.venv``, and takes about a minute once that is there. ``python -m
+tests.versions 2.50.0 2.55.1`` tries other releases of Ray, and the argument ``cloudpickle`` only cloudpickle.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import venv
 from importlib import metadata
@@ -20,11 +21,15 @@ from pathlib import Path
 from typing import Any
 
 import ray
+from packaging.requirements import Requirement
 
 import concoord_ray as concoord
 
 ROOT = Path(__file__).resolve().parents[1]
 _NEWEST = "newest"
+_CLOUDPICKLE = "cloudpickle"
+_TESTS_OF_PICKLING = [f"tests/pickling/test_{name}.py" for name in ("resolving", "shared_memory", "values", "versions")]
+_PIP = ("-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--upgrade")
 _TRY_HERE = "--here"
 _TIMEOUT_S = 600.0
 _PATIENCE_S = 60.0
@@ -35,13 +40,42 @@ def main(versions: list[str]) -> int:
     if versions == [_TRY_HERE]:
         try_here()
         return 0
-    return max(_try(version) for version in versions or [oldest(), _NEWEST])
+    return max(
+        _try_cloudpickles() if version == _CLOUDPICKLE else _try(version)
+        for version in versions or [_CLOUDPICKLE, oldest(), _NEWEST]
+    )
 
 
-def oldest() -> str:
-    """Return the lower bound of the package's requirement."""
-    (bound,) = re.findall(r"^ray>=([\d.]+)$", "\n".join(metadata.requires("concoord_ray") or ()), re.MULTILINE)
-    return str(bound)
+def oldest(package: str = "ray") -> str:
+    """Return the lower bound of our requirement on a package."""
+    (bound,) = (each.version for each in _requirement(package).specifier if each.operator == ">=")
+    return bound
+
+
+def _requirement(package: str) -> Requirement:
+    requirements = map(Requirement, metadata.requires("concoord_ray") or ())
+    return next(each for each in requirements if each.name == package and each.marker is None)
+
+
+def _try_cloudpickles() -> int:
+    """Test pickling with the oldest and the newest cloudpickle, and let each read the files that the other writes."""
+
+    def run(release: Path, *arguments: str, files: Path | str = "") -> int:
+        variables = {**os.environ, "PYTHONPATH": str(release), "CONCOORD_GOLDEN_FILES": str(files)}
+        command = [sys.executable, "-m", *arguments]
+        return subprocess.run(command, cwd=ROOT, env=variables, check=False, timeout=_TIMEOUT_S).returncode
+
+    with tempfile.TemporaryDirectory() as folder:
+        old, new = Path(folder, "oldest"), Path(folder, "newest")
+        for release, wanted in ((old, f"{_CLOUDPICKLE}=={oldest(_CLOUDPICKLE)}"), (new, _requirement(_CLOUDPICKLE))):
+            subprocess.run([sys.executable, *_PIP, "--target", release, str(wanted)], check=True, timeout=_TIMEOUT_S)
+        codes = []
+        for writer, reader in ((old, new), (new, old)):
+            _say(next(writer.glob("*.dist-info")).stem)
+            codes.append(run(writer, "pytest", "-q", "-m", "not (ray or slow)", *_TESTS_OF_PICKLING))
+            codes.append(run(writer, "tests.formats.write", files=writer))
+            codes.append(run(reader, "pytest", "-q", "tests/formats", "-k", "logs_are_read", files=writer))
+    return int(any(codes))
 
 
 def _try(version: str) -> int:
@@ -50,8 +84,7 @@ def _try(version: str) -> int:
     wanted = "ray" if version == _NEWEST else f"ray=={version}"
     if not home.exists():
         venv.create(home, with_pip=True)
-    pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--upgrade"]
-    subprocess.run([*pip, str(ROOT), wanted], check=True, timeout=_TIMEOUT_S)
+    subprocess.run([python, *_PIP, str(ROOT), wanted], check=True, timeout=_TIMEOUT_S)
     # Isolated: the package that is installed is tried, not the tree.
     return subprocess.run([python, "-I", __file__, _TRY_HERE], check=False, timeout=_TIMEOUT_S).returncode
 

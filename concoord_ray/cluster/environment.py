@@ -9,10 +9,7 @@ If this package is not installed on the cluster, the members get just enough of 
 
 from __future__ import annotations
 
-import dis
-import gc
 import importlib
-import inspect
 import logging
 import os
 import subprocess
@@ -20,7 +17,6 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import msgspec
@@ -30,7 +26,7 @@ from concoord_ray.cluster import actors
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.pickling.versions import goes_by_value
+from concoord_ray.pickling.versions import required_packages
 
 _PACKAGE = Path(__file__).parents[1]
 #: The fields of a ``runtime_env`` that install libraries.
@@ -40,8 +36,6 @@ _JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
 _LEAST_LAUNCH_S = 10.0
-#: Objects through which a class reaches more of its code.
-_HOLDERS = (CellType, classmethod, staticmethod, property)
 
 
 def _job_environment() -> dict[str, Any]:
@@ -146,42 +140,11 @@ def differing_libraries(plan: Plan, cls: type) -> list[str]:
     """Return a text for each library that a class uses, and that the members lack or have in another version."""
     if is_inheritable(plan):
         return []
-    here = {module: version for module, version in versions_of(libraries_of(cls)).items() if version is not None}
+    versions = versions_of(required_packages(cls))
+    here = {module: version for module, version in versions.items() if version is not None}
     there = _ask(plan, "versions_of", sorted(here)) if here else {}
     return [
         f"{module} is {here[module]} here, and {version or 'missing'} on the members"
         for module, version in there.items()
         if version != here[module]
     ]
-
-
-def libraries_of(cls: type) -> set[str]:
-    """Return the top-level modules that replicas import to run a class, except Python's own and this package."""
-    modules: set[str] = set()
-    seen: dict[int, Any] = {}
-    pending: list[Any] = [cls]
-    while pending:
-        value = pending.pop()
-        if id(value) in seen:
-            continue
-        seen[id(value)] = value
-        if not isinstance(value, (type, FunctionType, ModuleType)):
-            wrapped = (inspect.getattr_static(value, name, None) for name in ("__wrapped__", "func"))
-            pending += [type(value), *wrapped, *(gc.get_referents(value) if isinstance(value, _HOLDERS) else ())]
-        elif not goes_by_value(value):
-            modules.add(value.__name__ if isinstance(value, ModuleType) else value.__module__ or "")
-        elif isinstance(value, FunctionType):
-            code = list(_instructions(value.__code__))
-            modules.update(each.argval for each in code if each.opname == "IMPORT_NAME")
-            pending += [value.__globals__.get(each.argval) for each in code if each.opname == "LOAD_GLOBAL"]
-            pending += value.__closure__ or ()
-        else:
-            pending += [*getattr(value, "__bases__", ()), *(v for k, v in vars(value).items() if k != "__loader__")]
-    return {name.partition(".")[0] for name in modules} - {*sys.stdlib_module_names, _PACKAGE.name, ""}
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)

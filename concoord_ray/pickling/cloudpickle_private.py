@@ -15,11 +15,11 @@ from __future__ import annotations
 import copyreg
 import pickle
 from collections.abc import Callable, Collection, Mapping
-from pickle import _Unpickler
+from pickle import _Unpickler  # noqa: TID251
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, ClassVar
 
-from cloudpickle import cloudpickle
+from cloudpickle import cloudpickle  # noqa: TID251
 
 # The functions that pickles call. An unpickler can replace them, see ``values.Makers``.
 

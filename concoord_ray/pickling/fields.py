@@ -3,37 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import pickle
-from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.pickling.versions import fields_of, sent_version
 
 _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
-
-
-class Converting(pickle._Unpickler):
-    """Python's slow unpickler, which lets ``convert`` replace each instance before anything hashes it."""
-
-    def __init__(self, file: Any, finder: Any, convert: Callable[[Any], Any]) -> None:
-        super().__init__(file)
-        vars(self).update(find_class=finder.find_class, persistent_load=finder.persistent_load)
-        self._convert = convert
-
-    def _new(self: Any) -> None:
-        self.load_newobj()
-        if issubclass(type(self.stack[-1]), tuple):
-            self.stack[-1] = self._convert(self.stack[-1])
-
-    def _build(self: Any) -> None:
-        self.load_build()
-        built = self.stack[-1]
-        converted = self.stack[-1] = self._convert(built)
-        if converted is not built:
-            self.memo[next(key for key in reversed(self.memo) if self.memo[key] is built)] = converted
-
-    dispatch: ClassVar[dict[int, Any]] = {**pickle._Unpickler.dispatch, pickle.NEWOBJ[0]: _new, pickle.BUILD[0]: _build}
 
 
 def has_fixed_places(cls: type) -> bool:

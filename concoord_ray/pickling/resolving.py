@@ -22,14 +22,18 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from cloudpickle import cloudpickle as _internals
-
+from concoord_ray.pickling.cloudpickle_private import (
+    CLASS_ID_POSITION,
+    ConvertingUnpickler,
+    fill_class,
+    make_empty_enum,
+    pickled_name,
+)
 from concoord_ray.pickling.enums import fill_enum, make_enum
-from concoord_ray.pickling.fields import Converting, as_instance_of, known_fields
+from concoord_ray.pickling.fields import as_instance_of, known_fields
 from concoord_ray.pickling.values import (
     IMPORTED,
     KNOWN,
-    TRACKED,
     Finder,
     Makers,
     Placeholder,
@@ -80,8 +84,8 @@ class ClassTable:
         return {
             KNOWN: self._known,
             IMPORTED: self._import,
-            (_internals.__name__, "_class_setstate"): self._fill,
-            **{(_internals.__name__, each.__name__): partial(self._make, each) for each in TRACKED},
+            pickled_name(fill_class): self._fill,
+            **{pickled_name(each): partial(self._make, each) for each in CLASS_ID_POSITION},
         }
 
     def classes(self) -> list[type]:
@@ -93,7 +97,7 @@ class ClassTable:
         loaded = Unpickler(io.BytesIO(data), self.makers, resolve).load()
         if not self._edited:
             return loaded
-        return Converting(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
 
     def arguments(
         self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
@@ -153,11 +157,11 @@ class ClassTable:
         return version._replace(id=id_, uses=tuple(uses))
 
     def _make(self, make: Callable[..., Any], *args: Any) -> Any:
-        at = TRACKED[make]
+        at = CLASS_ID_POSITION[make]
         version = version_from(args[at])
         known = self._known(version)
         if known is None:
-            maker: Any = make_enum if make is _internals._make_skeleton_enum else make
+            maker: Any = make_enum if make is make_empty_enum else make
             linked = self._linked(version)
             known = self.received[linked.id] = maker(*args[:at], None, *args[at + 1 :])
             self._empty.add(known)
@@ -169,7 +173,7 @@ class ClassTable:
         if cls in self._empty:
             self._empty.discard(cls)
             members, slots = state
-            _internals._class_setstate(cls, (fill_enum(cls, members), slots))
+            fill_class(cls, (fill_enum(cls, members), slots))
         return cls
 
     def _converted(self, value: Any) -> Any:

@@ -112,16 +112,6 @@ def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
 
 
-def with_own_cells(function: Any, reduced: Any) -> Any:
-    """Return cloudpickle's reduction of a function, but with its variables (cells) instead of their values.
-
-    Otherwise each function would get variables of its own.
-    """
-    make, (code, namespace, name, defaults, _), (attributes, slots), *more = reduced
-    slots["__closure__"] = None
-    return make, (code, namespace, name, defaults, function.__closure__), (attributes, slots), *more
-
-
 # Memory views.
 
 

@@ -20,10 +20,11 @@ from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, slot_names, with_own_cells
 from concoord_ray.pickling.resolving import ClassTable
-from concoord_ray.pickling.shared_memory import Memories, reducers, with_own_cells
+from concoord_ray.pickling.shared_memory import Memories, reducers
 from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
-from concoord_ray.pickling.versions import Version, fields_of, is_dispatcher, sent_version
+from concoord_ray.pickling.versions import Version, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -68,7 +69,7 @@ class StatePickler(CodePickler):
 
     def __init__(self, file: Any) -> None:
         # One dict for C code to look into: cloudpickle's ChainMap would run Python code for every object.
-        self.dispatch_table = {**copyreg.dispatch_table, **self._dispatch_table, **reducers()}
+        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers()}
         self._memories = Memories()
         super().__init__(file)
 
@@ -78,13 +79,13 @@ class StatePickler(CodePickler):
         if kind in self._ordinary:
             return NotImplemented
         reduced = super().reducer_override(obj)
-        if kind is FunctionType and reduced is not NotImplemented and obj.__closure__ and not is_dispatcher(obj):
-            return with_own_cells(obj, reduced)
+        if kind is FunctionType and obj.__closure__ and copies_function(reduced):
+            return with_own_cells(reduced, obj)
         if kind not in self.dispatch_table and (reducer := self._memories.reducer_of(kind)) is not None:
             self.dispatch_table[kind] = reducer
         return reduced
 
-    def _identity(self, obj: Any, drawn: Any) -> Any:
+    def _class_id(self, obj: Any, drawn: Any) -> Any:
         """See ``CodePickler``. A class that a method has created equals no other, also if their code is the same."""
         return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
 
@@ -270,7 +271,7 @@ def _parts(holder: Any) -> Iterator[tuple[str, Any]]:
     if came_by_value(holder) if issubclass(kind, type) else kind is not ModuleType:
         with contextlib.suppress(AttributeError):  # It has none.
             yield from ((f".{name}", value) for name, value in object.__getattribute__(holder, "__dict__").items())
-    for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]
+    for name in slot_names(kind):
         with contextlib.suppress(AttributeError):  # Not set.
             yield f".{name}", object.__getattribute__(holder, name)
 

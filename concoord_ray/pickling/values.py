@@ -29,10 +29,21 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 import msgspec
-from cloudpickle import cloudpickle as _internals
 
+from concoord_ray.pickling.cloudpickle_private import (
+    CLASS_ID_POSITION,
+    ConvertingUnpickler,
+    fill_class,
+    has_class_id,
+    import_module,
+    make_empty_class,
+    make_empty_enum,
+    make_typevar,
+    pickled_name,
+    reduce_typevar,
+)
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
-from concoord_ray.pickling.fields import Converting, as_instance_of, known_fields
+from concoord_ray.pickling.fields import as_instance_of, known_fields
 from concoord_ray.pickling.versions import (
     LruCache,
     Version,
@@ -127,7 +138,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
                 return NotImplemented
             raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
         if kind is ModuleType:
-            return _internals.subimport, (obj.__name__,)
+            return import_module, (obj.__name__,)
         if kind is not LruCache:
             self._ordinary.add(kind)
         return NotImplemented
@@ -143,28 +154,26 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return by_tag
         if by_value and type(obj) is FunctionType and is_dispatcher(obj):
             return reduce_dispatcher(obj)
-        if by_value and issubclass(type(obj), TypeVar):
-            reduced = _internals._typevar_reduce(obj)
-        else:
-            reduced = super().reducer_override(obj)
-        if not by_value or reduced[0] not in TRACKED:
+        is_typevar = by_value and issubclass(type(obj), TypeVar)
+        reduced = reduce_typevar(obj) if is_typevar else super().reducer_override(obj)
+        if not by_value or reduced[0] not in CLASS_ID_POSITION:
             return reduced
         make, args, *rest = reduced
         if rest:
             members, slots = rest[0]
             rest[0] = without_additions(members), slots
-        if make is _internals._make_skeleton_enum:
+        if make is make_empty_enum:
             members, slots = rest[0]
             args, members = with_members(obj, args, members)
             rest[0] = members, slots
-        if make is _internals._make_skeleton_class:
+        if make is make_empty_class:
             args[3]["__qualname__"] = obj.__qualname__  # Else a nested class would look like one of the module.
             if vars(obj).get("__slots__"):  # Else its instances would not fit the reader's class.
                 args[3]["__slots__"] = obj.__slots__
-        place = TRACKED[make]
-        return make, (*args[:place], self._identity(obj, args[place]), *args[place + 1 :]), *rest
+        at = CLASS_ID_POSITION[make]
+        return make, (*args[:at], self._class_id(obj, args[at]), *args[at + 1 :]), *rest
 
-    def _identity(self, obj: Any, drawn: str) -> Any:
+    def _class_id(self, obj: Any, drawn: str) -> Any:
         """Return what identifies a class or TypeVar to readers, instead of the id ``drawn`` by cloudpickle."""
         return tuple(version_of(obj))
 
@@ -287,7 +296,7 @@ def _sentinel(name: str) -> object:
 def imported(module: str, name: str = "") -> Any:
     """Import a module, and return it, or what it has under a qualified name. Raises MissingCode."""
     try:
-        found = _internals.subimport(module)
+        found = import_module(module)
         return attrgetter(name)(found) if name else found
     except (ImportError, AttributeError) as error:
         what = f"{module}.{name}" if name else module
@@ -325,7 +334,7 @@ class Finder:
         """See ``pickle.Unpickler``."""
         if name == tagged.__name__ and module == tagged.__module__:
             return self._tagged
-        if name == "subimport" and module == _internals.__name__:
+        if name == import_module.__name__ and module == import_module.__module__:
             return imported
         find: Any = self._makers.get(IMPORTED, imported)
         return self._makers.get((module, name)) or find(module, name)
@@ -370,14 +379,6 @@ KNOWN = ("", "known")
 IMPORTED = ("", "imported")
 
 
-#: cloudpickle's functions that create classes and TypeVars, and which of their arguments is the identity.
-TRACKED: dict[Callable[..., Any], int] = {
-    _internals._make_skeleton_class: 4,
-    _internals._make_skeleton_enum: 5,
-    _internals._make_typevar: 5,
-}
-
-
 def version_from(sent: Any) -> Version:
     """Return the version from the identity that ``CodePickler`` sent."""
     return Version(*sent) if type(sent) is tuple else Version(sent, "")
@@ -385,7 +386,7 @@ def version_from(sent: Any) -> Version:
 
 def came_by_value(cls: type) -> bool:
     """Return whether this class was pickled by value before."""
-    return sent_version(cls) is not None or cls in _internals._DYNAMIC_CLASS_TRACKER_BY_CLASS
+    return sent_version(cls) is not None or has_class_id(cls)
 
 
 class _OwnTypes:
@@ -405,10 +406,10 @@ class _OwnTypes:
     def makers(self) -> Makers:
         return {
             KNOWN: lambda version: self._if_alike(version, _named_class(*version.place.partition(":")[::2])),
-            (_internals.__name__, "_make_skeleton_class"): self._make_class,
-            (_internals.__name__, "_make_skeleton_enum"): self._make_enum,
-            (_internals.__name__, "_make_typevar"): self._make_typevar,
-            (_internals.__name__, "_class_setstate"): self._fill,
+            pickled_name(make_empty_class): self._new_class,
+            pickled_name(make_empty_enum): self._new_enum,
+            pickled_name(make_typevar): self._new_typevar,
+            pickled_name(fill_class): self._fill,
         }
 
     def converted(self, value: Any) -> Any:
@@ -424,25 +425,24 @@ class _OwnTypes:
             self.edited[version.place] = own
         return None
 
-    def _make_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
+    def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         version, module = version_from(sent), namespace.get("__module__")
         own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
         own = _built.get(version.id) if own is None else own
-        make: Any = _internals._make_skeleton_class
-        return self._made(version, make(meta, name, bases, namespace, None, extra)) if own is None else own
+        return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra)) if own is None else own
 
-    def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
+    def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
         version = version_from(sent)
         own = _own_class(version, module, qualname, bases)
         if own is not None:
             return own
         return self._made(version, make_enum(bases, name, qualname, members, module, None, extra))
 
-    def _make_typevar(self, *args: Any) -> Any:
+    def _new_typevar(self, *args: Any) -> Any:
         *rest, sent = args
         module, _, name = version_from(sent).place.partition(":")
         own = found_at(module, name)
-        return own if isinstance(own, TypeVar) else _internals._make_typevar(*rest, None)
+        return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
 
     def _made(self, version: Version, cls: Any) -> Any:
         self._empty[cls] = version
@@ -452,7 +452,7 @@ class _OwnTypes:
         version = self._empty.pop(cls, None)
         if version is not None:
             members, slots = state
-            _internals._class_setstate(cls, (fill_enum(cls, members), slots))
+            fill_class(cls, (fill_enum(cls, members), slots))
             set_version(cls, version)
             _built[version.id] = cls
         return cls
@@ -534,7 +534,11 @@ def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     """Decode a result in the process of the caller. ``resolve`` makes a handle from what stands for an object."""
     own = _OwnTypes()
     result = Unpickler(io.BytesIO(data), own.makers, resolve).load()
-    return Converting(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load() if own.edited else result
+    return (
+        ConvertingUnpickler(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load()
+        if own.edited
+        else result
+    )
 
 
 def builtin_base(cls: type[BaseException]) -> Any:

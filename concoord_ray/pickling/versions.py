@@ -41,8 +41,9 @@ from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 import cloudpickle
-from cloudpickle import cloudpickle as _internals
 
+from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code, variables_of
+from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
@@ -74,15 +75,6 @@ _OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 
 #: Names of classes that no module has, such as Ray's copies, which keep only the last part of theirs.
 _copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
-
-#: Methods that change a list, set, dict or deque.
-_CHANGING = frozenset(
-    {
-        "add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "popitem", "popleft", "remove",
-        "setdefault", "sort", "update",
-    }
-)  # fmt: skip
-_SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
 
 
 class CommandCache:
@@ -246,10 +238,7 @@ def goes_by_value(code: Any) -> bool:
             return False
         if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
             return True  # It was received, and this process has imported a module of the same name.
-    if not issubclass(type(code), (type, FunctionType, ModuleType)):
-        found = _internals._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
-        return found is None or _internals._is_registered_pickle_by_value(found[0])
-    return not _internals._should_pickle_by_reference(code)
+    return pickles_by_value(code)
 
 
 def found_at(module: object, qualname: str) -> Any:
@@ -345,11 +334,13 @@ class _Graph:
         self.tokens: list[bytes] = []
         #: Nodes reachable from each, as the bits of an int.
         self.reach: list[int] = []
+        #: The modules of the classes and functions that they use and that are not sent by value, and such modules.
+        self.installed: set[str] = set()
         places = {identity(root): 0}
         following: list[list[int]] = []
         for node in self.nodes:  # The loop appends to it.
             met: dict[int, Any] = {}
-            instead = functools.partial(_instead, met)
+            instead = functools.partial(self._instead, met)
             parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(node))
             self.tokens.append(b"".join(parts))
             for at, each in met.items():
@@ -360,6 +351,20 @@ class _Graph:
             self.reach.append(1 << len(self.reach))
         while self._spread(following):
             pass
+
+    def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
+        """Return what to digest instead of a value. Code sent by value is added to ``met``, and gives its name."""
+        kind = type(value)
+        if kind is FunctionType or issubclass(kind, (type, TypeVar)):
+            if not goes_by_value(value):
+                self.installed.add(value.__module__ or "")
+                return None
+            met[identity(value)] = value
+            return [name_of(value)]
+        if kind is ModuleType and not goes_by_value(value):
+            self.installed.add(value.__name__)
+        parts = _PARTS.get(identity(kind))
+        return None if parts is None else parts(value)
 
     def _spread(self, following: list[list[int]]) -> bool:
         """Add to each node's reach what its successors reach; return False if nothing changed."""
@@ -373,12 +378,21 @@ class _Graph:
         return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
 
 
+def required_packages(cls: type) -> set[str]:
+    """Return the top-level packages that replicas must import to run a class, except Python's own and this one."""
+    modules = {cls.__module__}
+    if goes_by_value(cls):
+        graph = _Graph(cls)
+        functions = (node for node in graph.nodes if type(node) is FunctionType)
+        modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
+    return {module.partition(".")[0] for module in modules} - {*sys.stdlib_module_names, _OURS, ""}
+
+
 def where_used(cls: type, thing: Any) -> str:
     """Say, for an error message, through which attribute or global a class refers to a thing."""
     for node in _Graph(cls).nodes:
         if type(node) is FunctionType:
-            names = _internals._extract_code_globals(node.__code__)
-            found = [name for name in names if node.__globals__.get(name) is thing]
+            found = [name for name, value in variables_of(node).globals.items() if value is thing]
             if found:
                 return f"the global {found[0]!r}, which {node.__qualname__} uses,"
         else:
@@ -389,18 +403,6 @@ def where_used(cls: type, thing: Any) -> str:
 
 
 # The digested parts of a class or function.
-
-
-def _instead(met: dict[int, Any], value: Any) -> list[Any] | None:
-    """Return the parts by which code counts. Code sent by value counts by name, and is added to ``met``."""
-    kind = type(value)
-    if kind is FunctionType or issubclass(kind, (type, TypeVar)):
-        if not goes_by_value(value):
-            return None
-        met[identity(value)] = value
-        return [name_of(value)]
-    parts = _PARTS.get(identity(kind))
-    return None if parts is None else parts(value)
 
 
 def _content_of(node: Any) -> list[Any]:
@@ -441,28 +443,15 @@ def _is_sunder(name: str) -> bool:
 def _of_function(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
-    code, given = function.__code__, function.__globals__
-    names, changed = list(_names_in(code)), set(changed_by(code))
-    cells = [_of_cell(cell) for cell in function.__closure__ or ()]
-    used = {
-        name: type(given[name]) if name in changed else _used(given[name], names)
-        for name in sorted(_internals._extract_code_globals(code))
-        if name in given
-    }
-    attributes = sorted(vars(function).items())
-    return [code, function.__defaults__, function.__kwdefaults__, cells, attributes, *used.items()]
+    code, variables = function.__code__, variables_of(function)
+    names, changed = [name for each in nested_code(code) for name in each.co_names], set(changed_by(code))
+    used = {name: type(value) if name in changed else _used(value, names) for name, value in variables.globals.items()}
+    return [code, variables.bound, sorted(vars(function).items()), *used.items()]
 
 
 def _codes_in(member: Any) -> Iterator[CodeType]:
     parts = _PARTS.get(identity(type(member)), lambda function: [function])(member)
     return (part.__code__ for part in parts if type(part) is FunctionType)
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from _names_in(constant)
 
 
 def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
@@ -565,53 +554,6 @@ def _name_copies(module: str) -> None:
             names.append(at.__qualname__)
             at = outer.get(identity(at))
         _copies[each] = ".".join(reversed(names))
-
-
-def changed_by(code: CodeType) -> Iterator[str]:
-    """Yield the globals, and attributes of objects other than ``self``, that code sets or whose contents it changes.
-
-    Such variables look like constants, but are counters, registers or caches. They are found in the bytecode, by name
-    alone.
-    """
-    steps = list(dis.get_instructions(code))
-    for index, step in enumerate(steps):
-        if step.opname == "STORE_GLOBAL":
-            yield step.argval
-        elif step.opname == "STORE_ATTR":
-            if not _is_object(steps[_before(steps, index, 0)]):
-                yield step.argval
-        elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
-            yield from _shared(steps[_before(steps, index, 1)])
-        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _CHANGING and index:
-            yield from _shared(steps[index - 1])
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from changed_by(constant)
-
-
-def _is_object(step: dis.Instruction) -> bool:
-    """Return whether the step loads a variable with an object, not the class that a class method receives."""
-    name = step.argval[-1] if isinstance(step.argval, tuple) else step.argval  # Python 3.13 may load two at once.
-    return step.opname.startswith("LOAD_FAST") and name not in ("cls", "klass")
-
-
-def _shared(step: dis.Instruction) -> Iterator[str]:
-    if step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_DEREF"):
-        yield step.argval
-
-
-def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
-    """Return the index of the step that loads what the step at ``index`` changes, below ``skipped`` operands."""
-    if steps[index - 1].opname in _SWAPS:  # As in ``x.y += 1``: the new value lies above the object.
-        while steps[index - 1].opname in _SWAPS:
-            index -= 1
-        skipped += 1
-    for _ in range(skipped):
-        height = 0
-        while height != 1 and index:
-            index -= 1
-            height += dis.stack_effect(steps[index].opcode, steps[index].arg, jump=False)
-    return max(0, index - 1)
 
 
 PYTHON = sys.version_info[:2]

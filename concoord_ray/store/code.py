@@ -16,8 +16,8 @@ from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptor
 from typing import Any, TypeVar
 
 import msgspec
-from cloudpickle import cloudpickle as _internals
 
+from concoord_ray.pickling.bytecode import nested_code, variables_of
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.resolving import ClassTable, is_of_library, package_of
 from concoord_ray.pickling.state import StatePickler
@@ -159,11 +159,11 @@ class ClassCollector(StatePickler):
             self.installed[package_of(obj.__module__)] = None
         return reduced
 
-    def _identity(self, obj: Any, drawn: str) -> Any:
+    def _class_id(self, obj: Any, drawn: str) -> Any:
         version = sent_version(obj)
         if version is not None and type(version.id) is bytes:  # Else a method has created it.
             self.classes.append(obj)
-        return super()._identity(obj, drawn)
+        return super()._class_id(obj, drawn)
 
 
 class Library:
@@ -305,17 +305,15 @@ class Parts:
         return name
 
     def _add_function(self, name: str, function: FunctionType) -> None:
-        code, namespace = function.__code__, function.__globals__
+        namespace, variables = function.__globals__, variables_of(function)
         prefix = f"{namespace.get('__name__')}:"
         if self._is_new(identity(namespace)):
             self.namespaces[_unused(prefix, self.namespaces)] = namespace
-        for key in sorted(_internals._extract_code_globals(code).keys() & namespace.keys()):
-            self._add_variable(prefix, namespace, key, namespace[key])
-        defaults = zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
-        cells = zip(code.co_freevars, map(_internals._get_cell_contents, function.__closure__ or ()), strict=True)
-        for key, value in (*defaults, *(function.__kwdefaults__ or {}).items(), *cells):
+        for key, value in variables.globals.items():
+            self._add_variable(prefix, namespace, key, value)
+        for key, value in variables.bound.items():
             self._add(f"{name}({key})", value)
-        nested = list(_nested(code))
+        nested = list(nested_code(function.__code__))
         totals = Counter(each.co_name for each in nested)
         for each in nested:  # With the total in the name, an added lambda is not taken for another one.
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
@@ -325,10 +323,3 @@ def _unused(name: str, names: Mapping[str, Any]) -> str:
     while name in names:
         name += "'"
     return name
-
-
-def _nested(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from _nested(constant)

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from concoord_ray.errors import StorageError
+from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.resolving import ClassTable
 from concoord_ray.pickling.state import StatePickler, failure, is_too_deep, runs_to_restore
 from concoord_ray.pickling.values import Makers, Unpickler
@@ -177,17 +178,14 @@ class _DataPickler(StatePickler):
         reduced = super().reducer_override(obj)
         if type(obj) is not FunctionType:
             self.classes.append(obj)
+        elif copies_function(reduced) and identity(obj.__globals__) in self.exports:
+            # A function that a method has created keeps sharing the method's globals.
+            reduced = with_globals(reduced, _Globals(*self.exports[identity(obj.__globals__)]))
         if reduced is NotImplemented or len(reduced) == 2:
             self._by_name[identity(obj)] = obj, reduced
         else:
             self.restores_itself |= runs_to_restore(obj)
         return reduced
-
-    def _function_getnewargs(self, function: FunctionType) -> tuple[Any, ...]:
-        """See ``cloudpickle.Pickler``. A function that a method has created keeps sharing the method's globals."""
-        code, namespace, *rest = super()._function_getnewargs(function)
-        exported = self.exports.get(identity(function.__globals__))
-        return code, namespace if exported is None else _Globals(*exported), *rest
 
 
 class _Globals(NamedTuple):

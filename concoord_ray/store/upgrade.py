@@ -15,8 +15,9 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.fields import Converting, defaults_of, has_fixed_places, with_defaults
+from concoord_ray.pickling.fields import defaults_of, has_fixed_places, with_defaults
 from concoord_ray.pickling.resolving import ClassTable, package_of
 from concoord_ray.pickling.state import StatePickler, check
 from concoord_ray.pickling.values import Finder, Makers
@@ -193,7 +194,7 @@ class Rebuild(Reader):
 
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         if self._fills_defaults:
-            return Converting(file, Finder(makers, self._resolve), with_defaults)
+            return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
 
     def _keep(self, code: Code) -> Code:

@@ -5,6 +5,7 @@ A ``.log`` has all slots of a small history, and a ``.backup`` the state in the 
 
 from __future__ import annotations
 
+import os
 import sys
 import zlib
 from pathlib import Path
@@ -22,7 +23,8 @@ from tests.formats import app
 from tests.machine.log import Client, Handle, result
 from tests.machine.restored import RestoredLog
 
-FOLDER = Path(__file__).parent
+#: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
+FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
 SHIPPED = sorted(set(objects.__all__) - {"Dict"})
 _ARGUMENTS: dict[str, tuple[Any, ...]] = {"Barrier": (2,), "CountDownLatch": (1,), "RateLimiter": (1,)}
 

@@ -1,14 +1,17 @@
-"""Rules that linters cannot check: the core is deterministic, one module uses Ray's private attributes, no file names
-a machine.
+"""Rules that linters cannot check: the core is deterministic, one module each uses the private names of Ray and of
+cloudpickle, no file names a machine.
 """
 
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+
+import cloudpickle
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages that must be deterministic. import-linter checks their imports.
@@ -64,6 +67,18 @@ def test_one_module_uses_private_attributes_of_ray() -> None:
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
     assert users == {"concoord_ray/ray_private.py"}
+
+
+def test_one_module_uses_private_names_of_cloudpickle() -> None:
+    """That includes overriding a private method of its pickler, and naming a private function in a string."""
+    names = (*vars(inspect.getmodule(cloudpickle.Pickler)), *vars(cloudpickle.Pickler))
+    private = {name for name in names if name.startswith("_") and not name.endswith("__")} | {"globals_ref"}
+    users = {
+        where.partition(":")[0]
+        for where, node in nodes("")
+        if any(getattr(node, field, None) in private for field in ("attr", "name", "value"))
+    }
+    assert users == {"concoord_ray/pickling/cloudpickle_private.py"}
 
 
 def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:

@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import cloudpickle
+import msgspec
 import pytest
 
 from concoord_ray.pickling import values
-from concoord_ray.pickling.versions import version_of
+from concoord_ray.pickling.versions import required_packages, version_of
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import Client, Log, calling, error, no_handles, result
 from tests.machine.restored import RestoredLog
@@ -375,7 +376,7 @@ def test_readers_find_copied_classes_that_no_module_has(load: Load) -> None:
 def copied(module: Any, names: str) -> list[Any]:
     """Copy classes as another process's cloudpickle does."""
     encoded = cloudpickle.dumps([getattr(module, name) for name in names.split()])
-    cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
+    cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.clear()  # noqa: TID251
     classes: list[Any] = cloudpickle.loads(encoded)
     return classes
 
@@ -585,3 +586,17 @@ def test_single_dispatch_works_in_replicated_methods(restores: bool) -> None:
     assert client.call(ledger, "describe", 5) == "the int 5"
     assert client.call(ledger, "describe", "x") == "something 0"
     assert client.call(ledger, "size", [1, [2, 3]]) == 3
+
+
+def test_the_packages_that_a_class_requires_are_found_through_its_helpers_and_imports() -> None:
+    def helper(decode: Any = msgspec.json.Decoder) -> Any:
+        return lambda: pytest.approx(decode)
+
+    class Model:
+        def run(self) -> Any:
+            import pandas
+
+            return helper(), pd, sys.argv
+
+    assert required_packages(Model) == {"msgspec", "pandas", "pytest"}
+    assert required_packages(msgspec.Struct) == {"msgspec"}

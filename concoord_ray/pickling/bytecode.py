@@ -1,0 +1,103 @@
+"""Read from a function which variables it uses, which of them it changes, and which modules it imports."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+from collections.abc import Iterator
+from types import CodeType, FunctionType
+from typing import Any, NamedTuple
+
+from concoord_ray.pickling.cloudpickle_private import global_names
+
+#: Methods that change a list, set, dict or deque.
+_CHANGING = frozenset(
+    {
+        "add", "append", "appendleft", "clear", "discard", "extend", "insert", "pop", "popitem", "popleft", "remove",
+        "setdefault", "sort", "update",
+    }
+)  # fmt: skip
+_SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
+
+
+class Variables(NamedTuple):
+    """The values that a function can reach without being given them, by name. They are pickled with the function."""
+
+    #: The globals that it uses, in alphabetical order.
+    globals: dict[str, Any]
+    #: The defaults of its parameters, and the variables of enclosing functions that it uses.
+    bound: dict[str, Any]
+
+
+def variables_of(function: FunctionType) -> Variables:
+    """Return the globals, defaults and closure of a function."""
+    code, namespace = function.__code__, function.__globals__
+    parameters = code.co_varnames[: code.co_argcount]
+    bound = dict(zip(reversed(parameters), reversed(function.__defaults__ or ()), strict=False))
+    bound.update(function.__kwdefaults__ or {})
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # The variable has no value yet.
+            bound[name] = cell.cell_contents
+    return Variables({name: namespace[name] for name in sorted(global_names(code)) if name in namespace}, bound)
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
+    yield code
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from nested_code(constant)
+
+
+def imported_by(code: CodeType) -> Iterator[str]:
+    """Yield the modules that the ``import`` statements inside a function name."""
+    for each in nested_code(code):
+        yield from (step.argval for step in dis.get_instructions(each) if step.opname == "IMPORT_NAME")
+
+
+def changed_by(code: CodeType) -> Iterator[str]:
+    """Yield the globals, and attributes of objects other than ``self``, that code sets or whose contents it changes.
+
+    Such variables look like constants, but are counters, registers or caches. They are found in the bytecode, by name
+    alone.
+    """
+    for each in nested_code(code):
+        yield from _changed_in(list(dis.get_instructions(each)))
+
+
+def _changed_in(steps: list[dis.Instruction]) -> Iterator[str]:
+    for index, step in enumerate(steps):
+        if step.opname == "STORE_GLOBAL":
+            yield step.argval
+        elif step.opname == "STORE_ATTR":
+            if not _is_object(steps[_before(steps, index, 0)]):
+                yield step.argval
+        elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
+            yield from _shared(steps[_before(steps, index, 1)])
+        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _CHANGING and index:
+            yield from _shared(steps[index - 1])
+
+
+def _is_object(step: dis.Instruction) -> bool:
+    """Return whether the step loads a variable with an object, not the class that a class method receives."""
+    name = step.argval[-1] if isinstance(step.argval, tuple) else step.argval  # Python 3.13 may load two at once.
+    return step.opname.startswith("LOAD_FAST") and name not in ("cls", "klass")
+
+
+def _shared(step: dis.Instruction) -> Iterator[str]:
+    if step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_DEREF"):
+        yield step.argval
+
+
+def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
+    """Return the index of the step that loads what the step at ``index`` changes, below ``skipped`` operands."""
+    if steps[index - 1].opname in _SWAPS:  # As in ``x.y += 1``: the new value lies above the object.
+        while steps[index - 1].opname in _SWAPS:
+            index -= 1
+        skipped += 1
+    for _ in range(skipped):
+        height = 0
+        while height != 1 and index:
+            index -= 1
+            height += dis.stack_effect(steps[index].opcode, steps[index].arg, jump=False)
+    return max(0, index - 1)
