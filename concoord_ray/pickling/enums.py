@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import functools
 import operator
+from collections import deque
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
@@ -49,10 +50,10 @@ def make_enum(
     bases: tuple[Any, ...], name: str, qualname: str, values: dict[str, Any], module: str, _: None, data: dict[str, Any]
 ) -> type[enum.Enum]:
     """Make an enum that has its members, and nothing else yet."""
-    waiting = iter(values)
+    waiting = deque(values)
 
     def new(cls: Any, *_: Any) -> Any:
-        name = next(waiting)
+        name = waiting.popleft()
         member = cls._member_type_.__new__(cls, *data[name])
         member._value_ = values[name]
         return member

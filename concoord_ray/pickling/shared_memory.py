@@ -22,13 +22,12 @@ import array
 import bisect
 import ctypes
 import gc
-import math
 import pickle
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import CellType, MappingProxyType
-from typing import Any
+from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.introspection import identity, type_name
@@ -36,66 +35,32 @@ from concoord_ray.runtime.introspection import identity, type_name
 Reducer = Callable[[Any], Any]
 
 _BUFFERS = (bytearray, bytes, array.array)
-_STRIDED_READONLY = 0x18
+_DICT_VIEWS = [getattr(base(), name)() for base in (dict, OrderedDict) for name in ("keys", "values", "items")]
+#: Types that look into another object, and that pickle or cloudpickle would silently replace by a copy.
+_REFUSED = frozenset(
+    {memoryview, type(iter(set()))}
+    | {type(each) for view in _DICT_VIEWS for each in (view, iter(view), reversed(view))}
+)
 
 
 def reducers() -> dict[Any, Reducer]:
     """Return the reducers for one pickle, by type."""
-    table: dict[Any, Reducer] = {
-        memoryview: _reduce_memoryview,
+    return {
+        **dict.fromkeys(_REFUSED, _refuse),
         CellType: _reduce_cell,
-        MappingProxyType: lambda proxy: (MappingProxyType, (_looks_into(proxy),)),
+        MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
     }
-    for base in (dict, OrderedDict):
-        for name in ("keys", "values", "items"):
-            table[type(getattr(base(), name)())] = _reducer_of_view(base, name)
-    for name in ("keys", "values", "items"):
-        for walk in (iter, reversed):
-            table[type(walk(getattr({}, name)()))] = _reducer_of_iterator(name, walk)
-    return table
 
 
-# Views and iterators of dicts, and variables of nested functions.
+def _refuse(view: Any) -> NoReturn:
+    name, copy = type(view).__name__, "bytes" if type(view) is memoryview else "list"
+    raise TypeError(
+        f"a snapshot would turn this {name} into a copy, which no longer follows the object that it looks into. Store "
+        f"that object, and make the {name} where it is used; or store {copy}(...) of it"
+    )
 
 
-def _looks_into(view: Any) -> Any:
-    """Return the mapping of a view or iterator, which Python itself does not reveal."""
-    return next((each for each in gc.get_referents(view) if not isinstance(each, tuple)), None)
-
-
-def _reducer_of_view(base: type, name: str) -> Reducer:
-    return lambda view: (getattr(base, name), (_looks_into(view),))
-
-
-def _reducer_of_iterator(name: str, walk: Callable[[Any], Iterator[Any]]) -> Reducer:
-    def reduce(iterator: Iterator[Any]) -> Any:
-        mapping = _looks_into(iterator)
-        if mapping is None:  # Exhausted.
-            return iter, ((),)
-        try:
-            _, (left,) = iterator.__reduce__()  # type: ignore[str-unpack]  # As a list, without moving the iterator.
-        except RuntimeError:
-            return _broken_iterator, ()
-        return _iterator, (mapping, name, walk, len(mapping) - len(left))
-
-    return reduce
-
-
-@stored("iterator")
-def _iterator(mapping: Any, name: str, walk: Callable[[Any], Iterator[Any]], passed: int) -> Iterator[Any]:
-    iterator = walk(getattr(dict, name)(mapping))
-    for _ in range(passed):
-        next(iterator)
-    return iterator
-
-
-@stored("broken_iterator")
-def _broken_iterator() -> Iterator[Any]:
-    """Return an iterator that raises because its dict has changed."""
-    mapping = {None: None}
-    iterator = iter(mapping)
-    mapping.clear()
-    return iterator
+# Variables of nested functions.
 
 
 def _reduce_cell(cell: CellType) -> Any:
@@ -110,60 +75,6 @@ def _reduce_cell(cell: CellType) -> Any:
 @stored("fill_cell")
 def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
-
-
-# Memory views.
-
-
-class _Buffer(ctypes.Structure):
-    """The C struct ``Py_buffer``, the same in every version of CPython."""
-
-    _fields_ = (
-        ("buf", ctypes.c_void_p),
-        ("obj", ctypes.py_object),
-        ("len", ctypes.c_ssize_t),
-        ("itemsize", ctypes.c_ssize_t),
-        ("readonly", ctypes.c_int),
-        ("ndim", ctypes.c_int),
-        ("format", ctypes.c_char_p),
-        ("shape", ctypes.c_void_p),
-        ("strides", ctypes.c_void_p),
-        ("suboffsets", ctypes.c_void_p),
-        ("internal", ctypes.c_void_p),
-    )
-
-
-def _place_of(buffer: Any) -> int:
-    """Return the address of a buffer's first item."""
-    found = _Buffer()
-    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(buffer), ctypes.byref(found), _STRIDED_READONLY)
-    place = found.buf or 0
-    ctypes.pythonapi.PyBuffer_Release(ctypes.byref(found))
-    return place
-
-
-def _reduce_memoryview(view: memoryview) -> Any:
-    owner = view.obj
-    if type(owner).__module__ == "numpy":
-        return memoryview, (sys.modules["numpy"].asarray(view),)
-    if type(owner) not in _BUFFERS:
-        raise TypeError(f"cannot pickle a memoryview of a {type(owner).__name__}, only of bytes, bytearray and arrays")
-    begin = _place_of(view) - _place_of(owner) if view.nbytes else 0
-    return _memoryview, (owner, begin, view.format, view.itemsize, view.shape, view.strides, view.readonly)
-
-
-@stored("memoryview")
-def _memoryview(
-    owner: Any, begin: int, code: Any, item_bytes: int, shape: tuple[int, ...], strides: tuple[int, ...], readonly: bool
-) -> Any:
-    octets = memoryview(owner).cast("B")
-    if len(shape) == 1:
-        reach = (shape[0] - 1) * strides[0] if shape[0] else -item_bytes
-        items = octets[begin + min(0, reach) : begin + max(0, reach) + item_bytes].cast(code)
-        view = items[:: strides[0] // item_bytes]
-    else:  # Always contiguous: Python cannot slice these.
-        view = octets[begin : begin + item_bytes * math.prod(shape)].cast(code, shape)
-    return view.toreadonly() if readonly else view
 
 
 # Arrays, tensors and tables.

@@ -265,6 +265,8 @@ def _parts(holder: Any) -> Iterator[tuple[str, Any]]:
         if issubclass(kind, base):
             places = enumerate(base.__iter__(holder))
             yield from ((f"[{place}]" if hasattr(base, "index") else "{...}", value) for place, value in places)
+    if kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):  # It may wrap another iterator.
+        yield from (("", value) for value in gc.get_referents(holder) if hasattr(type(value), "__next__"))
     if kind is FunctionType:
         for name, cell in zip(holder.__code__.co_freevars, holder.__closure__ or (), strict=True):
             yield from ((f".<{name}>", value) for value in gc.get_referents(cell))

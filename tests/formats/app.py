@@ -32,7 +32,7 @@ class Jobs:
         self.note: Any = MISSING
         self.lock = DLock()
         self.buffer = bytearray(4)
-        self.view = memoryview(self.buffer)[2:]
+        self.same_buffer = self.buffer
 
     def add(self, key: Key, state: State) -> None:
         Jobs.added += 1
@@ -41,7 +41,7 @@ class Jobs:
     def check(self) -> list[Any]:
         self.buffer[2] = 9
         done = [n for n in range(3) if self.states.get(Key(n)) is State.DONE]
-        return [done, Jobs.added, self.note is MISSING, self.tries[1] == Key(7), self.view[0]]
+        return [done, Jobs.added, self.note is MISSING, self.tries[1] == Key(7), self.same_buffer[2]]
 
     def acquire(self) -> bool:
         return self.lock.acquire()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import array
 import functools
 import itertools
 import mmap
@@ -165,29 +164,9 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     ),
     "columns first": (lambda: np.asfortranarray(grid()), lambda a: (write(a.reshape(-1), 0, 5), a.strides, a.sum())),
     "an empty array": (lambda: np.empty((0, 3)), lambda a: a.shape),
-    "bytes": (viewed(lambda: bytearray(8), lambda b: memoryview(b)[6:2:-2]), lambda p: (write(p[1], 0, 5), p[0])[1]),
-    "a memoryview of numbers": (
-        viewed(lambda: array.array("i", range(5)), lambda a: memoryview(a)[1:]),
-        lambda p: (write(p[1], 0, 9), p[0])[1],
-    ),
-    "a memoryview of an array": (viewed(grid, lambda a: memoryview(a[1])), lambda p: (write(p[1], 0, 9.0), p[0])[1]),
-    "a buffer in use": (viewed(lambda: bytearray(8), memoryview), lambda p: p[0].append(1)),
-    "keys": (viewed(mapping, dict.keys), lambda p: (write(p[0], "d", 4), p[1])),
-    "values": (viewed(mapping, dict.values), lambda p: (write(p[0], "a", 4), list(p[1]))),
-    "ordered items": (
-        viewed(lambda: OrderedDict(mapping()), OrderedDict.items),
-        lambda p: (p[0].popitem(), list(p[1])),
-    ),
     "a proxy": (viewed(mapping, MappingProxyType), lambda p: (write(p[0], "d", 4), dict(p[1]))),
-    "an iterator": (viewed(mapping, lambda d: passed(iter(d.values()))), lambda p: (write(p[0], "c", 4), list(p[1]))),
-    "a reversed iterator": (
-        viewed(mapping, lambda d: passed(reversed(d.items()))),
-        lambda p: (write(p[0], "a", 4), next(p[1])),
-    ),
-    "an iterator at its end": (viewed(mapping, lambda d: passed(iter(d), 3)), lambda p: list(p[1])),
-    "an iterator whose dict grows": (viewed(mapping, iter), lambda p: (write(p[0], "d", 4), next(p[1]))),
     "a place in a list": (viewed(lambda: [1, 2, 3], lambda x: passed(iter(x))), lambda p: (p[0].append(4), list(p[1]))),
-    "a cycle": (viewed(mapping, itertools.cycle), lambda p: [next(p[1]) for _ in range(5)]),
+    "a cycle": (viewed(lambda: [1, 2, 3], itertools.cycle), lambda p: [next(p[1]) for _ in range(5)]),
     "closures of one variable": (counter, lambda p: (p[0](), p[1]())),
     "a function that calls itself": (nested, lambda f: f(5)),
     "a method of a list": (viewed(list, lambda x: functools.partial(x.append, 1)), lambda p: (p[1](), p[0])),
@@ -252,13 +231,33 @@ def test_restored_tensors_share_their_storage() -> None:
         assert "shares memory" in str(error(RestoredLog().open().ask(creation(Holder, made, through_view))))
 
 
-def test_an_iterator_of_a_changed_dict_still_raises_after_a_restore() -> None:
-    log = RestoredLog()
+REFUSED: dict[str, Callable[[], Any]] = {
+    "memoryview": lambda: memoryview(bytearray(8)),
+    "dict_keys": lambda: mapping().keys(),
+    "dict_values": lambda: mapping().values(),
+    "dict_items": lambda: mapping().items(),
+    "odict_keys": lambda: OrderedDict(mapping()).keys(),
+    "odict_values": lambda: OrderedDict(mapping()).values(),
+    "odict_items": lambda: OrderedDict(mapping()).items(),
+    "odict_iterator": lambda: iter(OrderedDict(mapping())),
+    "dict_keyiterator": lambda: itertools.cycle(mapping()),
+    "dict_valueiterator": lambda: iter(mapping().values()),
+    "dict_itemiterator": lambda: enumerate(mapping().items()),
+    "dict_reversekeyiterator": lambda: reversed(mapping()),
+    "set_iterator": lambda: iter({1, 2}),
+}
+
+
+@pytest.mark.parametrize("kind", REFUSED)
+def test_views_and_iterators_that_pickle_would_copy_are_refused_by_name(kind: str) -> None:
+    log, make = RestoredLog(), REFUSED[kind]
     client = log.open()
-    holder = client.create(Holder, viewed(mapping, iter), lambda p: (p[0].popitem(), next(p[1])))
-    assert "RuntimeError" in client.call(holder, "run")
-    log.restore()
-    assert "RuntimeError" in client.call(holder, "run")
+    refusal = error(client.ask(creation(Holder, make, repr)))
+    assert re.search(rf"self\.held \({kind}\) cannot be pickled.* Store that object", str(refusal))
+    late = client.create(Holder, list, lambda held: held.append(make()))
+    client.call(late, "run")
+    with pytest.raises(SnapshotFailed, match=rf"object {late}: self\.held\[0\] \({kind}\)"):
+        log.executors[0].snapshot()
 
 
 def mapped(size: int) -> Any:
@@ -286,10 +285,10 @@ class Ledger:
         self.columns = {name: self.table[:, place] for place, name in enumerate("abcdef")}
         self.raw = bytearray(48)
         self.words = np.frombuffer(self.raw, "i4")
-        self.bytes = memoryview(self.raw)[8:40:2]
+        self.bytes = np.frombuffer(self.raw, "u1")[8:40:2]
         self.things = np.array([[], {}, None, 1], dtype=object)
         self.last = self.things[2:]
-        self.names = self.columns.keys()
+        self.names = MappingProxyType(self.columns)
         self.turn = itertools.cycle(range(4))
         self.count, self.seen = counter()
 

@@ -594,7 +594,7 @@ def test_the_packages_that_a_class_requires_are_found_through_its_helpers_and_im
 
     class Model:
         def run(self) -> Any:
-            import pandas
+            import pandas as pd
 
             return helper(), pd, sys.argv
 
