@@ -40,8 +40,8 @@ class NotDeterministic(ConcoordError):
 class Quarantined(ConcoordError):
     """The object's code has crashed, hung or diverged, or its state cannot be loaded; the message says which.
 
-    The call was not executed, or waits no more. Other objects are not affected. A retry fails in the same way until
-    ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.
+    The call was not executed, or it was waiting and has been ended. Other objects are not affected. A retry fails in
+    the same way until ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.
     """
 
 
@@ -64,8 +64,8 @@ class QuorumLost(ConcoordError):
 class Overloaded(ConcoordError):
     """A limit of the ensemble or this process is reached. The call was not executed: safe to retry later.
 
-    Calls that can wait do so before this is raised. A blocking method of your own may have been executed up to the
-    point where it had to wait: let it wait before it changes anything.
+    A call that can wait for room does so before this is raised. A blocking method of your own may have been executed up
+    to the point where it had to wait: let it wait before it changes anything.
     """
 
 
@@ -90,7 +90,10 @@ class Unauthorized(ConcoordError):
 
 
 class FrameTooLarge(ConcoordError):
-    """An argument or message is larger than ``max_frame_bytes``, and the call was not executed; or see the subclass."""
+    """An argument or message is larger than ``max_frame_bytes``, and the call was not executed.
+
+    The subclass ``ResultTooLarge`` differs: there the call was executed.
+    """
 
 
 class ResultTooLarge(FrameTooLarge):
@@ -113,7 +116,7 @@ class StorageError(ConcoordError):
 
 
 class StorageBusy(StorageError):
-    """Another process has the data directory."""
+    """Another process is using the data directory."""
 
 
 class StorageCorrupt(StorageError):

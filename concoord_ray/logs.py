@@ -1,10 +1,10 @@
-"""Logs of the ensemble's processes: to each one's console, and over the network to any receiver that asks.
+"""Send the log of each of the ensemble's processes to its console, and over the network to any receiver that asks.
 
 A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
 
-Logging never blocks on the network. Lines go into a bounded queue; those that do not fit are dropped, and a line with
-their number is sent later.
+Logging never blocks on the network. Lines go into a bounded queue; those that do not fit are dropped, and a later line
+says how many.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from logging.handlers import SocketHandler
 from typing import Annotated, Any
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
@@ -102,8 +103,8 @@ class _Recent(logging.Handler):
         self._encoder = encoder
         self.lines: deque[bytes] = deque(maxlen=_RECENT_LINES)
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
-        """See ``logging.Handler``."""
         try:
             self.lines.append(self._encoder.encode(record))
         except Exception:  # The arguments do not fit the format.
@@ -130,12 +131,12 @@ class NetworkHandler(SocketHandler):
             self._lines.put(line)
         threading.Thread(target=self._run, name=f"concoord-log-to-{where}", daemon=True).start()
 
-    def makePickle(self, record: logging.LogRecord) -> bytes:  # noqa: N802
-        """See ``SocketHandler``."""
+    @override
+    def makePickle(self, record: logging.LogRecord) -> bytes:
         return self._encoder.encode(record)
 
-    def makeSocket(self, timeout: float = _PEER_TIMEOUT_S) -> socket.socket:  # noqa: N802
-        """See ``SocketHandler``."""
+    @override
+    def makeSocket(self, timeout: float = _PEER_TIMEOUT_S) -> socket.socket:
         return super().makeSocket(timeout)
 
     def send(self, s: Any) -> None:
@@ -151,8 +152,9 @@ class NetworkHandler(SocketHandler):
         while self._lines.unfinished_tasks and not (self._is_failing or self._is_closed) and time.monotonic() < until_s:
             time.sleep(0.01)
 
+    @override
     def close(self) -> None:
-        """See ``logging.Handler``. The thread closes the socket."""
+        """Tell the sending thread to end. That thread closes the socket."""
         self._is_closed = True
         if os.getpid() == self._pid:
             self._lines.put(b"")
@@ -171,7 +173,7 @@ class NetworkHandler(SocketHandler):
         """Send a line, once the receiver is there. Return False if the handler is closed, or gives up."""
         began_s = time.monotonic()
         while not self._is_closed:
-            if self.sock is not None and _is_readable(self.sock):  # A receiver sends nothing, so it has closed.
+            if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so this is its close.
                 self.sock.close()
                 self.sock = None
             super().send(line)
@@ -197,7 +199,7 @@ class ProcessLog:
     """The logging setup of this process: to its console, and to receivers."""
 
     def __init__(self, source: str, *, level: str = "", log_to: str = "") -> None:
-        """Start logging. ``source`` describes this process. If ``level`` is empty, $CONCOORD_LOG_LEVEL counts.
+        """Start logging. ``source`` describes this process. If ``level`` is empty, $CONCOORD_LOG_LEVEL applies.
 
         ``log_to`` gets INFO lines even if the console does not show them. A wrong value in the environment is only
         logged, since the process has to start.
@@ -324,8 +326,8 @@ class _Sender(asyncio.Protocol):
         self._is_skipping = False
         self.is_known = False
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See ``asyncio.Protocol``."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         notice_death(transport.get_extra_info("socket"), _PEER_TIMEOUT_S)
@@ -333,12 +335,12 @@ class _Sender(asyncio.Protocol):
         self._peer = str(Address(host, port))
         self._receiver.opened(self)
 
+    @override
     def connection_lost(self, _: Exception | None) -> None:
-        """See ``asyncio.Protocol``."""
         self._receiver.closed(self)
 
+    @override
     def data_received(self, data: bytes) -> None:
-        """See ``asyncio.Protocol``."""
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         if lines and self._is_skipping:
             lines[0] = b""  # Reported already, when it became too long.

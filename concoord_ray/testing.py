@@ -26,7 +26,7 @@ _POLL_S = 0.05
 
 
 class Faults:
-    """Injects faults into an ensemble. Each kill first waits for full strength, so no series of them loses state."""
+    """Injects faults into an ensemble. Each kill first waits for all members, so no series of kills loses state."""
 
     def __init__(self, target: ensemble.Ensemble) -> None:
         #: The ensemble that gets the faults.
@@ -99,7 +99,7 @@ class SharedEnsembles:
 
     @contextlib.contextmanager
     def lend(self, size: int) -> Iterator[ensemble.Ensemble]:
-        """Make an empty ensemble, with so many acceptors and replicas, the default one of this process and its job."""
+        """Lend an empty ensemble with ``size`` acceptors and replicas, as the default of this process and job."""
         with pytest.MonkeyPatch.context() as patch:
             for setting in set(Config.__struct_fields__) - {"log_level"}:  # These are for the user's real ensembles.
                 patch.delenv(settings.variable_of(setting), raising=False)
@@ -122,7 +122,7 @@ class SharedEnsembles:
         started = ensemble.init(name, acceptors=self._size, replicas=self._size)
         client = attachment_to(name).client
         for info in client.call(ListObjects(unnamed=True), readonly=True):
-            with contextlib.suppress(NoSuchObject):  # It has ended with the object that stored it.
+            with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(info.object_id))
         records.set_job_default(ray.get_runtime_context().get_job_id(), name)
         return started

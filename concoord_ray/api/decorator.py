@@ -1,9 +1,9 @@
-"""Provide ``@replicated``, which makes a class usable for replicated objects, and leaves it an ordinary class;
-and ``upgrade``, which gives an existing object another class.
+"""Provide ``@replicated``, which makes a class replicable, and ``upgrade``, which gives an object another class.
 
-``remote``, ``options`` and ``aio`` are set on the class itself, so its name keeps its meaning in Python, in its own
-methods and elsewhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``Money.ZERO``, ``Money | None``. Only
-``Money(5)`` is refused outside of replicated classes' methods, where it would create an ordinary object by mistake.
+The decorated class stays an ordinary class. ``remote``, ``options`` and ``aio`` are set on the class itself, so its
+name keeps its meaning everywhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``Money.ZERO``,
+``Money | None``. Only ``Money(5)`` is refused outside of replicated classes' methods, since there it would create an
+ordinary object by mistake.
 """
 
 from __future__ import annotations
@@ -86,15 +86,15 @@ _OURS = f"{__name__.partition('.')[0]}."
 
 _warned: WeakSet[type] = WeakSet()
 
-#: Maximum length of an argument's text.
+#: The longest repr of a constructor argument that is stored whole. A longer one is cut, and gets a digest.
 _LONGEST_TEXT = 80
 
 
 class Options(TypedDict, total=False):
     """The options of ``@replicated(...)`` and ``.options(...)``.
 
-    Ray's other options are accepted if every object meets their purpose, as that of ``max_restarts``. The rest raise
-    ConfigurationError, which says what to write instead.
+    Ray's other options are accepted if a replicated object does what they are for anyway, as with ``max_restarts``. The
+    rest raise ConfigurationError, which says what to write instead.
     """
 
     #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
@@ -102,7 +102,7 @@ class Options(TypedDict, total=False):
     name: str | None
     #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
     namespace: str | None
-    #: Use the object of that name if there is one. It stays as it is, with a warning if it is of another version of
+    #: Use the object of that name if there is one, and leave it as it is. A warning says if it has another version of
     #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
     get_if_exists: bool
     #: "detached" keeps even an object without a name until it is deleted.
@@ -120,7 +120,7 @@ class ReplicatedClass(Generic[P, H_co]):
         #: The options that were given.
         self.chosen = options
         name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
-        name_prefix(namespace)  # Checks it, even without a name.
+        name_prefix(namespace)  # Checks the namespace, even if there is no name.
         self._name = None if name is None else full_name(name, namespace)
         if lifetime not in (None, "detached") and (lifetime != "non_detached" or name is not None):
             raise ConfigurationError(
@@ -137,7 +137,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
     @property
     def __wrapped__(self) -> Any:
-        """Creates an ordinary local object when called, for unit tests: ``Counter.__wrapped__(3).increment()``."""
+        """The class for ordinary local objects, as in unit tests: ``Counter.__wrapped__(3).increment()``."""
         return LocalClass(self._cls)
 
     def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
@@ -170,9 +170,9 @@ class ReplicatedClass(Generic[P, H_co]):
         info: ObjectInfo = await attachment.client.call_async(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
-    def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, said: dict[str, str]) -> H_co:
+    def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, texts: dict[str, str]) -> H_co:
         _warn_of_edit(self._cls, creation, info)
-        _warn_of_other_arguments(info, said)
+        _warn_of_other_arguments(info, texts)
         lifeline = None
         if info.name is None and self.chosen.get("lifetime") == "detached":
             attachment.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
@@ -181,23 +181,23 @@ class ReplicatedClass(Generic[P, H_co]):
         return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
 
     def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Create:
-        shipped = _shipped(self._cls)
+        described = _encoded_class(self._cls)
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
-            class_id=shipped.about.class_id,
+            class_id=described.about.class_id,
             class_name=self._cls.__name__,
-            cls=shipped.encoded,
-            methods=shipped.methods,
+            cls=described.encoded,
+            methods=described.methods,
             args=encode_arguments(args, kwargs),
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
             given=_argument_texts(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
-            about=shipped.about,
+            about=described.about,
         )
 
 
-class _Shipped(NamedTuple):
+class _EncodedClass(NamedTuple):
     """A class, encoded to be sent to an ensemble."""
 
     encoded: bytes
@@ -205,13 +205,13 @@ class _Shipped(NamedTuple):
     about: About
 
 
-_last_shipped: WeakKeyDictionary[type, _Shipped] = WeakKeyDictionary()
+_last_encoded: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
 
 
-def _shipped(cls: type) -> _Shipped:
-    """Encode a class as it is now: new objects have its attributes as last changed."""
+def _encoded_class(cls: type) -> _EncodedClass:
+    """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     pin(cls.__module__)
-    encoded, last = encode_class(cls), _last_shipped.get(cls)
+    encoded, last = encode_class(cls), _last_encoded.get(cls)
     if last is None or last.encoded != encoded:
         methods = method_flags(cls)
         if goes_by_value(cls):
@@ -222,27 +222,29 @@ def _shipped(cls: type) -> _Shipped:
             class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
         about = About(class_id)
         if not cls.__module__.startswith(_OURS):
-            about = About(class_id, _place(cls), method_help(cls, methods), cls.__module__, _source(cls), PYTHON[1])
-        last = _last_shipped[cls] = _Shipped(encoded, methods, about)
+            about = About(
+                class_id, _location(cls), method_help(cls, methods), cls.__module__, _source_digest(cls), PYTHON[1]
+            )
+        last = _last_encoded[cls] = _EncodedClass(encoded, methods, about)
     return last
 
 
-def _source(cls: type) -> bytes:
-    """Return a digest of the text of a class and of the classes that it uses; empty if its own is unknown."""
+def _source_digest(cls: type) -> bytes:
+    """Return a digest of the source of a class and of the classes that it uses; empty if the class has no source."""
     uses = version_of(cls).uses if goes_by_value(cls) else ()
-    texts = [_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
+    texts = [_source_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
     return hashlib.blake2b("".join(texts).encode(errors="replace"), digest_size=16).digest() if texts[0] else b""
 
 
-def _text(cls: Any) -> str:
+def _source_text(cls: Any) -> str:
     try:
         return inspect.getsource(cls)
-    except (OSError, TypeError, SyntaxError):  # As in ``_place``; or its file has been edited.
+    except (OSError, TypeError, SyntaxError):  # For example in a notebook, or after its file was edited.
         return ""
 
 
-def _place(cls: type) -> str:
-    """Return where the source of a class is, for people; if that is unknown, where its first method is."""
+def _location(cls: type) -> str:
+    """Return "file:line" of a class, for messages. If its source is unknown, return that of its first method."""
     try:
         return f"{inspect.getsourcefile(cls)}:{inspect.findsource(cls)[1] + 1}"
     except (OSError, TypeError):  # For example in a notebook or a Ray worker.
@@ -269,7 +271,10 @@ class _Attribute(OnClass):
 
 
 class _Constructor(OnClass):
-    """Refuses to create an ordinary object where a replicated one is meant. Not called when an object is unpickled."""
+    """The ``__init__`` of a decorated class. It refuses ``Counter()`` where ``Counter.remote()`` is meant.
+
+    Unpickling does not call it.
+    """
 
     def __init__(self, cls: type) -> None:
         super().__init__(cls, "__init__")
@@ -304,7 +309,7 @@ class LocalClass:
 
 
 def _may_construct(cls: type) -> bool:
-    """Return whether the running code is a replicated class's method: on a replica, or of an ordinary object."""
+    """Return whether ``cls(...)`` is allowed: in an executor, by ``__wrapped__``, or in a local object's method."""
     if executing() is not None:
         return True
     frame: FrameType | None = sys._getframe(2)
@@ -351,7 +356,7 @@ def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
 
 
 def _warn(text: str, category: type[Warning]) -> None:
-    """Warn with the line outside of this module that made the call."""
+    """Issue a warning that points at the line which called into this module."""
     frame, depth = sys._getframe(1), 2
     while frame.f_back is not None and frame.f_globals.get("__name__") == __name__:
         frame, depth = frame.f_back, depth + 1
@@ -362,7 +367,7 @@ class LibraryMismatch(UserWarning):
     """A replicated class uses a library that the members lack, or have in another version than this process."""
 
 
-#: The run whose libraries were last compared with those of each class.
+#: For each class, the ``run_id`` of the ensemble whose libraries were last compared with those that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
@@ -384,27 +389,30 @@ class ArgumentsIgnored(UserWarning):
 def _argument_texts(
     cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults: bool = False
 ) -> dict[str, str]:
-    """Return constructor arguments as text, by name: only those whose texts are equal if they are, such as numbers."""
+    """Return the reprs of constructor arguments, by parameter name.
+
+    Only plain values, such as numbers, and handles are included: for these, equal values have equal reprs.
+    """
     try:
         bound = inspect.signature(cls).bind(*args, **kwargs)
-    except (TypeError, ValueError):  # They do not fit, and the constructor will say so; or there is no signature.
+    except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
         return {}
     if defaults:
         bound.apply_defaults()
-    said = {}
+    texts = {}
     for name, value in bound.arguments.items():
         if type(value) in PLAIN_TYPES or isinstance(value, Handle):
             text = repr(value)
             digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]
-            said[name] = text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}... (SHA-256 {digest}...)"
-    return said
+            texts[name] = text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}... (SHA-256 {digest}...)"
+    return texts
 
 
-def _warn_of_other_arguments(info: ObjectInfo, said: dict[str, str]) -> None:
-    others = [name for name, text in said.items() if info.given.get(name, text) != text]
+def _warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
+    others = [name for name, text in texts.items() if info.given.get(name, text) != text]
     if others:
         made = ", ".join(f"{name}={info.given[name]}" for name in others)
-        ignored = ", ".join(f"{name}={said[name]}" for name in others)
+        ignored = ", ".join(f"{name}={texts[name]}" for name in others)
         text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
         _warn(text, ArgumentsIgnored)
 
@@ -454,9 +462,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
             raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
-        ReplicatedClass(decorated, **options)  # Checks them.
+        ReplicatedClass(decorated, **options)  # Checks the options.
         _check(decorated, determinism)
-        if executing() is None:  # Else a replica is importing it, for an object that uses it as a library.
+        if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
@@ -489,8 +497,8 @@ def upgrade(
 
     State, identity, holders and waiters stay, and all handles reach the new code. ``migrate(obj)`` adapts the object's
     attributes, and must be deterministic, like a method. If it raises, so does this call, and nothing has changed.
-    Stored values get the new versions of the classes that ``cls`` uses, of the others of its package that this
-    process has imported, and of ``classes``. A quarantine ends.
+    Values in the object's state get the new versions of their classes too: of the classes that ``cls`` uses, of the
+    other classes of its package that this process has imported, and of ``classes``. An upgrade ends a quarantine.
 
     Safe to repeat: if the object has this version already, ``migrate`` does not run again. If it has had the version
     before, as when an old worker starts again, it keeps its later one, and EditedClassWarning says so. ``force=True``
@@ -509,7 +517,7 @@ def upgrade(
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
     handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
-    others, (encoded, methods, about) = _by_id(classes), _shipped(cls)
+    others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)
     info = _send_upgrade(handle, command)
@@ -524,7 +532,7 @@ def upgrade(
 
 
 def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
-    return {shipped.about.class_id: shipped.encoded for shipped in map(_shipped, classes)}
+    return {described.about.class_id: described.encoded for described in map(_encoded_class, classes)}
 
 
 def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
@@ -533,7 +541,11 @@ def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
 
 
 def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
-    """Send an upgrade with this process's version of stored classes: of the same package, or of another Python."""
+    """Send an upgrade, together with this process's versions of other classes that the object's state contains.
+
+    Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
+    different version of Python, the upgrade is sent again with that class too.
+    """
     client, package = handle.concoord_attachment().client, package_of(command.about.module)
     stored = client.call(Lookup("", command.object_id, stored_classes=True), readonly=True)
     spares = _own_versions(place for place in stored if package_of(place) == package)

@@ -5,13 +5,13 @@ this, and it shows only later, on another machine, as a divergence. So ``check``
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
 **Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, texts
-with addresses. **Possible errors are warned of** (``NondeterminismWarning``): the order of a set, ``print``, changes of
-globals.
+with addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, ``print``, changes
+of globals.
 
 A false alarm is worse than a miss, since replicas compare their states as well (``pickling.digest``). So the check
 follows names (globals, imports, attributes of modules, classes and ``self``) and hardly any data. It does not read
-methods that are ``@readonly``, which run on one replica, or that run in the caller's process, nor installed packages
-other than the class's own.
+``@readonly`` methods, which run on one replica only, nor methods that run in the caller's process, nor installed
+packages other than the class's own.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _OUR_FILES = str(Path(__file__).resolve().parents[1])
 #: The most functions read for one class.
 _FUNCTIONS = 300
 
-#: Instructions that take values from the stack and put none there. Others replace what they take.
+#: Prefixes of the instructions that pop values and push none. All other instructions replace the values that they pop.
 _TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
-#: Modules that load what they contain when it is asked for. Of others this could take long.
+#: Lazy modules whose attributes the check may load. In other modules it sees only loaded ones, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures", "numpy")
 #: Functions for which the order of their argument does not matter.
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
@@ -65,7 +65,7 @@ class NondeterminismWarning(UserWarning):
 def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
     """Check a class with these methods (``runtime.methods.method_flags``), and refuse it or warn.
 
-    Raises NotDeterministic, which names each place, and ConfigurationError for an unknown value of ``determinism``.
+    Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
     if determinism not in ("refuse", "warn", "ignore"):
         raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
@@ -84,23 +84,23 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> No
 
 
 class Rule(NamedTuple):
-    """A reason why some code is wrong, and its substitute."""
+    """A reason why some code is wrong, and what to write instead."""
 
     why: str
     instead: str
-    #: What breaks the rule: names, after the module or class that has them.
+    #: The names that break the rule, written as "module: name name; module.Class: name".
     names: str = ""
     #: Whether replicas certainly differ; otherwise it is only a warning.
     is_sure: bool = True
-    #: Whether such code runs at all on a replica, so that ``determinism="warn"`` is a way out.
+    #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
     can_run: bool = True
 
 
 _LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
 
 # fmt: off
-#: ``*`` stands for all names in a module's ``__all__``. Calls of ``gmtime/0`` break the rule only if they have at most
-#: 0 arguments, and so those of ``fspath/-1`` never do. The first rule with a name counts.
+#: ``*`` stands for all names in a module's ``__all__``. ``gmtime/0`` means that a call breaks the rule only if it has
+#: at most 0 arguments; so ``fspath/-1`` exempts ``fspath``. If two rules have the same name, the first one applies.
 _RULES = (
     Rule("reads the clock of its replica", "use concoord.now(), or pass the time as an argument", """
         time: time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns thread_time
@@ -171,7 +171,10 @@ _ORDER = Rule("depends on the order of a set, which differs between replicas",
 
 @functools.lru_cache(maxsize=1)
 def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
-    """Return (rule, name, most arguments, object) by the id of each banned object of the ``_loaded`` modules."""
+    """Return (rule, name, most arguments, object) for each banned object, by the object's id.
+
+    Only imported modules are searched. ``_loaded`` is their number, so that a new import renews the cache.
+    """
     found: dict[int, tuple[Rule, str, float, Any]] = {}
     for rule in _RULES:
         for path, _, names in (part.strip().partition(": ") for part in rule.names.split(";")):
@@ -193,13 +196,13 @@ def _is_code(obj: Any) -> bool:
 
 
 class Finding(NamedTuple):
-    """One place in the code that makes replicas differ, or may."""
+    """One line of code that makes replicas differ, or may do so."""
 
-    #: Class.method.
+    #: The method that reaches this line, as "Class.method".
     method: str
     file: str
     line: int
-    #: Such as ``time.time()``.
+    #: The offending code, such as ``time.time()``.
     what: str
     rule: Rule
 
@@ -215,7 +218,7 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
         try:
             if not flags & MethodFlag.IN_CALLER:
                 scan.read_method(name, flags)
-        except Exception:  # Unusual code is passed over, and so is that of a Python which is not known yet.
+        except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", scan.method, exc_info=True)
     return [each for each, attribute in scan.found.values() if attribute is None or scan.are_sets.get(attribute)]
 
@@ -227,9 +230,9 @@ class _Scan:
         self._cls = cls
         self._package = str(cls.__module__).partition(".")[0]
         self._seen: set[CodeType] = set()
-        #: The scanned Class.method.
+        #: The method that is being read, as "Class.method".
         self.method = ""
-        #: The findings, each with the attribute that has to be a set for it to count.
+        #: The findings. One that comes with an attribute is reported only if that attribute turns out to be a set.
         self.found: dict[tuple[str, int, str], tuple[Finding, str | None]] = {}
         #: Whether an attribute, such as ``Class.name``, was a set each time that a method set it.
         self.are_sets: dict[str, bool] = {}
@@ -244,7 +247,7 @@ class _Scan:
             self.read(member, self._cls)
 
     def note(self, file: str, line: int, what: str, rule: Rule, attribute: str | None = None) -> None:
-        """Add a finding. With an ``attribute``, it counts only if that is always a set."""
+        """Add a finding. With an ``attribute``, it is reported only if that attribute is always a set."""
         self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
 
     def is_users(self, function: FunctionType) -> bool:
@@ -273,7 +276,7 @@ class _Scan:
 
 
 class _Value(NamedTuple):
-    """The known part of a value: the object itself, or only its class, or only its name."""
+    """A value as far as the check knows it: the object itself, or only its class, or only its name."""
 
     #: The last name by which the code reached it.
     name: str = ""
@@ -294,7 +297,7 @@ _BLANK = _Value()
 
 
 def _steps(code: CodeType) -> Iterator[dis.Instruction]:
-    """Yield the instructions without their prefixes, and those that Python 3.13 joins one by one."""
+    """Yield the instructions without prefixes such as EXTENDED_ARG. Split the pairs that Python 3.13 joins into one."""
     prefix = None
     for instruction in dis.get_instructions(code):
         step, prefix = instruction._replace(offset=(prefix or instruction).offset), None  # Jumps go to the prefix.
@@ -308,7 +311,7 @@ def _steps(code: CodeType) -> Iterator[dis.Instruction]:
 
 
 def _effect(step: dis.Instruction, *, jump: bool = False) -> int:
-    """Return the change of the stack's height. That of CALL includes that of Python 3.11's PRECALL."""
+    """Return the change of the stack's height. For CALL it includes the effect of Python 3.11's PRECALL."""
     return -(step.arg or 0) - 1 if step.opname == "CALL" else dis.stack_effect(step.opcode, step.arg, jump=jump)
 
 
@@ -316,7 +319,8 @@ class _Function:
     """Reads one function from the first instruction to the last, with a stack of what is known of the values.
 
     At a call the stack holds the callee and its arguments, above those of the calls around it. An instruction without a
-    branch in ``_result`` only changes the height of the stack, by what ``dis`` says: so new ones do no harm.
+    branch in ``_result`` only changes the height of the stack, as ``dis`` reports it. So the new instructions of a
+    later Python do no harm.
     """
 
     def __init__(self, scan: _Scan, code: CodeType, names: Mapping[str, Any], known: dict[str, _Value]) -> None:
@@ -329,7 +333,7 @@ class _Function:
         #: The known values of variables that are set once.
         self._known = {name: value for name, value in known.items() if not self._stores[name]}
         self._stores.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
-        #: Exception handlers take values that no instruction has put there: hence the blanks, enough for all of them.
+        #: The stack begins with enough blanks for all exception handlers, which pop values that nothing has pushed.
         self._stack = [_BLANK] * (50 - sum(min(_effect(step), 0) for step in self._steps))
 
     def read(self) -> None:
@@ -378,7 +382,7 @@ class _Function:
             return stack[-(step.arg or 1)]
         if op == "BUILD_SET":
             return _Value(cls=set)
-        if op.startswith(("BINARY", "INPLACE")):  # Of two sets it gives a set.
+        if op.startswith(("BINARY", "INPLACE")):  # An operation on sets gives a set.
             return stack[-2] if stack[-2].is_set or stack[-2].attribute else None
         if op.startswith(("FORMAT", "CONVERT")):
             self._show(stack[_effect(step) - 1])
@@ -404,7 +408,7 @@ class _Function:
         return None
 
     def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
-        """Read the function that a name stands for, since whatever gets it will call it."""
+        """Read the function that a name stands for, assuming that the code which gets the function will call it."""
         if obj is os.environ:
             self._note("os.environ", _bans(len(sys.modules))[id(obj)][0])
         elif _is_code(obj):
@@ -470,7 +474,7 @@ class _Function:
         return False
 
     def _order(self, value: _Value) -> None:
-        """Check a value that is iterated over, unless the function sorts, or what comes of it has no order."""
+        """Check a value that is iterated over, unless the function sorts, or the order cannot affect the result."""
         is_inner = self._code.co_name in ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
         is_sorted = not {"sort", "sorted"}.isdisjoint(self._code.co_names)
         if (value.is_set or value.attribute) and not (is_inner or is_sorted or self._is_within(_ORDERLESS)):
@@ -481,7 +485,7 @@ class _Function:
         return any(each.name in callees for each in self._stack)
 
     def _show(self, value: _Value) -> None:
-        """Check a value that becomes part of a text, unless that is for people."""
+        """Check a value that is formatted into a string, unless the string is only printed or logged."""
         if self._is_within(_WRITERS):
             return
         self._order(value)

@@ -1,8 +1,8 @@
 """Start, inspect, resize and stop ensembles: the functions that users call.
 
 ``init`` is idempotent, and several processes may call it at once: ``cluster.records`` decides the plan, actors are
-created only if they do not exist, and one put-if-absent decides the first view. So one ensemble comes of it, whichever
-process helps or dies half-way. If the start is given up meanwhile, each process stops what it has started.
+created only if they do not exist, and one put-if-absent decides the first view. So exactly one ensemble results, even
+if some of these processes die half-way. If the start is given up meanwhile, each process stops what it has started.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Ensemble:
         return self._plan.config
 
     def status(self) -> EnsembleStatus:
-        """See ``concoord.status``."""
+        """Return the state of the ensemble and its members, as ``concoord.status`` does."""
         return status(self.name)
 
     def resize(
@@ -111,13 +111,13 @@ class Ensemble:
         Actors of removed members are stopped.
 
         Raises ConfigurationError if the numbers are impossible, or Ray cannot place the new members: then nothing has
-        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. Of
-        concurrent resizes the last one counts, and all wait for it. Safe to repeat.
+        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. If
+        several resizes run at once, the last one decides the size, and all of them wait for that size. Safe to repeat.
         """
         return resize(self._plan, replicas, acceptors, timeout_s)
 
     def shutdown(self) -> None:
-        """See ``concoord.shutdown``."""
+        """Stop the ensemble, as ``concoord.shutdown`` does."""
         shutdown(self.name)
 
 
@@ -174,7 +174,7 @@ def init(
 
 
 def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
-    """See ``init``. The ``defaults`` are for a new ensemble, and may differ from an existing one."""
+    """Do the work of ``init``. An existing ensemble must agree with ``settings``; ``defaults`` only shape a new one."""
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
     check_name(name)
@@ -203,7 +203,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the ensemble answers, also if this process has a session already. Log why, if that takes long."""
-    client, told = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
+    client, logged = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
     while True:
         left_s = until_s - time.monotonic()
         patience_s = min(_LEADERLESS_S, max(1.0, left_s))
@@ -213,16 +213,19 @@ def _await_leader(plan: Plan, until_s: float) -> None:
         except QuorumLost as error:
             if left_s <= _LEADERLESS_S:
                 raise
-            if str(error) != told:
-                told = str(error)
-                logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), told)
+            if str(error) != logged:
+                logged = str(error)
+                logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), logged)
             time.sleep(_LOOK_AGAIN_S)
         else:
             return
 
 
 def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
-    """Return the plan that holds the name, and whether it was proposed here, from data if there are any."""
+    """Return the plan of the ensemble with this name, and whether this call has proposed that plan.
+
+    If there is no such ensemble, a plan is proposed: a restart if the nodes' disks have data, else an empty ensemble.
+    """
     size = Size(config.acceptors, config.replicas)
     while True:
         held = _await_end(name, until_s)
@@ -243,7 +246,7 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
 
 
 def _await_end(name: str, until_s: float) -> NameRecord:
-    """Return what holds the name, after waiting while it is being stopped."""
+    """Return the record of the name. If the ensemble with this name is being stopped, wait until it is gone."""
     while (held := records.find_record(name)).is_ending:
         if time.monotonic() > until_s:
             rescued = None if held.plan is None else held.plan.rescued
@@ -363,10 +366,11 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
 
 
 def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager within which this process keeps what it holds, though it is silent for ``seconds``.
+    """Return a context manager within which this process may be silent for ``seconds`` and keep what it holds.
 
     Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
-    is lost meanwhile, others wait that long. Of overlapping blocks the longest counts; none shortens ``session_ttl_s``.
+    is lost meanwhile, others wait that long. If blocks overlap, the longest lease applies. A lease never shortens
+    ``session_ttl_s``.
     """
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
@@ -396,8 +400,8 @@ def resume(
     It continues with the same code from its last good state: the one before the call at fault, or, after a divergence,
     the leader's. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
 
-    If the fault was found while the log was replayed, the answered calls from there on were kept, and are executed
-    first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+    If the fault was found while the log was replayed, calls after it had been answered already. These calls were kept,
+    and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
 
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
@@ -418,7 +422,7 @@ def or_default(name: str | None = None) -> str:
 
 
 def _find_job_default() -> str | None:
-    """Return the default that the pytest fixtures have given this job. It changes from test to test."""
+    """Return the default ensemble that the pytest fixtures have set for this Ray job. It changes between tests."""
     return records.find_job_default(ray.get_runtime_context().get_job_id())
 
 
@@ -428,7 +432,7 @@ def _may_be_in_test() -> bool:
 
 
 def name_prefix(namespace: Any) -> str:
-    """Return what the full names of a namespace's objects begin with. Raises ConfigurationError."""
+    """Return the prefix of the full names in a namespace, "namespace/". Raises ConfigurationError."""
     if namespace is not None and (not isinstance(namespace, str) or not namespace or "/" in namespace):
         raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
     return "" if namespace is None else checked_object_name(f"{namespace}/")

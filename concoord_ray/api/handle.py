@@ -15,6 +15,7 @@ from inspect import Signature
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
 
 import ray
+from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
@@ -40,7 +41,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: A plain number: the & of an IntFlag takes half a microsecond.
+#: A plain int, because ``&`` on an IntFlag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
 
 #: The attributes of a handle itself.
@@ -48,7 +49,7 @@ _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"
 
 
 class _Doc:
-    """The ``__doc__`` of a class, and a different one for each instance."""
+    """A ``__doc__`` for ``Method``: the class shows its own docstring, an instance that of the replicated method."""
 
     def __init__(self, of_class: str | None) -> None:
         self._of_class = of_class
@@ -81,7 +82,7 @@ class Method(Generic[P, R]):
         self._flags = flags
         self._is_readonly = flags & _READONLY != 0
         self._timeout_s = timeout_s
-        #: The owner of its calls; None for the thread or task that makes the call.
+        #: The owner of this method's calls. If it is None, the thread or task that makes a call owns that call.
         self._owner = owner
 
     def __repr__(self) -> str:
@@ -105,17 +106,18 @@ class Method(Generic[P, R]):
         return self._handle.concoord_help(self._name)
 
     def __bool__(self) -> bool:
-        """Refuse: an attribute of a local object may be a method here, which would always be true."""
+        """Refuse ``if handle.closed:``. A local object's attribute may be a method here, and would always be true."""
         raise TypeError(f"{self!r} is a method: call it to get its value")
 
-    def options(self, *, timeout: float | None = None, **of_ray: Any) -> Method[P, R]:
+    def options(self, *, timeout: float | None = None, **ray_options: Any) -> Method[P, R]:
         """Return this method with a limit, in seconds, on the time to the reply. After it the call is cancelled.
 
         When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
-        unless the method did something before it began to wait: ``Condition.wait`` has released its lock, and only its
-        own argument, ``wait(timeout=...)``, takes the lock again. If there is no confirmation within
-        ``cancel_timeout_s``, because there is no leader or a slow method delays it, OutcomeUnknown is raised: the
-        call may have been executed, or may still be.
+        unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
+        by then; use its own argument, ``wait(timeout=...)``, which takes the lock again.
+
+        If there is no confirmation within ``cancel_timeout_s``, because there is no leader or a slow method delays it,
+        OutcomeUnknown is raised: the call may have been executed, or may still be.
 
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a call that waits, and has no
         effect on one that only takes long.
@@ -123,8 +125,8 @@ class Method(Generic[P, R]):
         Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit. Ray's own
         options are accepted, or refused with what to write instead (ConfigurationError).
         """
-        if of_ray:
-            check_options(f"{self._name}.options()", of_ray, ("name", "timeout"))
+        if ray_options:
+            check_options(f"{self._name}.options()", ray_options, ("name", "timeout"))
         return type(self)(self._handle, self._name, self._flags, checked_timeout(timeout), self._owner)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
@@ -132,7 +134,7 @@ class Method(Generic[P, R]):
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
 
     def of_caller(self) -> Method[P, R]:
-        """Return this method with the current thread or task as the owner of its calls, whichever makes them."""
+        """Return this method with its owner fixed: the current thread or task, even if another one makes the calls."""
         return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner())
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -180,10 +182,11 @@ class Method(Generic[P, R]):
         20 ms if the call acquires something.
 
         A call that acquires something, as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef is
-        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. What is granted before Ray
-        has reported that remains the caller's, since it may have seen that the ref was ready. An ``await`` that is
-        cancelled keeps Ray's reference until the call has ended; so does a version of Ray that does not report lost
-        references. ``options(timeout=...)`` and ``asyncio.wait_for(handle.method.aio(...), ...)`` are exact.
+        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before
+        Ray has reported the loss of the references, the caller keeps the grant, since it may have seen that the ref was
+        ready. The call is not cancelled in two cases: after a cancelled ``await``, where Ray keeps its reference until
+        the call has ended, and with a version of Ray that does not report lost references. To limit a wait without
+        these gaps, use ``options(timeout=...)`` or ``asyncio.wait_for(handle.method.aio(...), ...)``.
         """
         values = list(dict.fromkeys(_refs(args, kwargs)))
         if values:
@@ -204,7 +207,7 @@ class Method(Generic[P, R]):
     ) -> Call:
         """Return the command for the log; add the handles among its arguments to ``used``.
 
-        ``owner`` is the owner of the call if the present thread or task is not.
+        ``owner`` owns the call; by default the current thread or task does.
         """
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
@@ -229,21 +232,21 @@ class _GivingBack(Method[P, R]):
             return result
         except BaseException:
             if call is None or call.ending is None:
-                self._make_surely(call, args, kwargs)
+                self._finish_in_background(call, args, kwargs)
             raise
 
-    def _make_surely(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Make the call in the background after an interrupt of its caller."""
-        with contextlib.suppress(Exception):  # If it was no interrupt, the caller gets the first error.
+    def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Make the call in the background, because its caller was interrupted before the call had ended."""
+        with contextlib.suppress(Exception):  # If the first error was no interrupt, it may occur here again.
             client = self._handle.concoord_attachment().client
             if call is None and not _refs(args, kwargs):
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
-                client.cancel(call)
+                client.cancel(call)  # A release is never cancelled: the client sends it, and drops the result.
 
 
 class _Iter(Method[..., Any]):
-    """``__iter__``, whose result is None if the object is an iterator, and has returned itself."""
+    """The method ``__iter__``. If the object returns itself, the reply is None, and the caller gets the handle."""
 
     __slots__ = ()
 
@@ -275,7 +278,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         self._ensemble_name = ensemble_name
         self._ensemble = ensemble
         self._info = info
-        #: None if the object exists until it is deleted, as every named one does.
+        #: The lifeline keeps an unnamed object alive. It is None if the object exists until it is deleted.
         self._lifeline = lifeline
         pin(info.about.module)
         super().__init__()
@@ -320,8 +323,9 @@ class Handle(ObjectManager, Reference, Generic[T]):
             raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
         if flags is None:
             raise no_method(self._info, name)
-        handle = self.__copy__()  # A method that refers to this handle would make a cycle, which is collected late.
-        if flags & MethodFlag.TAKES:  # A caller interrupted while looking up ``release`` could not call it.
+        handle = self.__copy__()  # A method that referred to self would form a cycle, and delay its collection.
+        if flags & MethodFlag.TAKES:
+            # Look up ``release`` and the like now. Ctrl-C during a later lookup would keep the caller from releasing.
             for other, others in self._info.methods.items():
                 if others & MethodFlag.GIVES_BACK:
                     self.__dict__.setdefault(other, _method(handle, other, others))
@@ -345,8 +349,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     # Used only by the package.
 
+    @override
     def concoord_reference(self) -> tuple[str, int]:
-        """See ``Reference``."""
         return self._ensemble, self._info.object_id
 
     def concoord_info(self) -> ObjectInfo:
@@ -359,14 +363,14 @@ class Handle(ObjectManager, Reference, Generic[T]):
             before, self._info = self._info, info
             for name in before.methods:
                 self.__dict__.pop(name, None)
-            object.__setattr__(self, "__class__", type(self.__copy__()))  # It has the operators.
+            object.__setattr__(self, "__class__", type(self.__copy__()))  # The new version may have other operators.
 
+    @override
     def concoord_methods(self) -> Container[str]:
-        """See ``ObjectManager``."""
         return self._info.methods
 
+    @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        """See ``ObjectManager``."""
         client, owner = self.concoord_attachment().client, current_owner()
 
         def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
@@ -378,8 +382,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
         """Return the docstring and signature of a method."""
         from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load them.
 
-        told = self._info.about.help.get(method)  # Empty for the package's own classes, which are available here.
-        return told or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
+        sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
+        return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
 
     def concoord_attachment(self) -> Attachment:
         """Return this process's attachment to the ensemble. Raises NoSuchObject if it was shut down."""
@@ -399,7 +403,7 @@ _names: dict[str, str] = {}
 
 
 def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
-    """Return the handle of an object that a call has returned. This process keeps it from now on if it has no name."""
+    """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive."""
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
     if ensemble not in _names and ray.is_initialized():
@@ -412,22 +416,22 @@ def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
     known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         lifeline.hold(known[0], at_once=True)
-    elif name:  # Attaching asks Ray, which does not answer while it unpickles on an event loop.
-        threading.Thread(target=_keep, args=(lifeline, name, ensemble), daemon=True).start()
+    elif name:  # Attach on a thread. Attaching asks Ray, and Ray may be unpickling this handle on its event loop.
+        threading.Thread(target=_attach_and_hold, args=(lifeline, name, ensemble), daemon=True).start()
     return Handle(name, ensemble, info, lifeline)
 
 
 calls.make_handle = received
 
 
-def _keep(lifeline: Lifeline, name: str, ensemble: str) -> None:
-    """Attach to the ensemble, unless it was shut down, and have this process keep an object of it."""
+def _attach_and_hold(lifeline: Lifeline, name: str, ensemble: str) -> None:
+    """Attach to the ensemble, unless it was shut down, and tell it that this process still uses the object."""
     attachment = find_attachment(name, ensemble)
     if attachment is not None and attachment.plan.ensemble == ensemble:
         lifeline.hold(attachment.client, at_once=True)
 
 
-#: The context manager methods are in ``ObjectManager``.
+#: Operators that a handle forwards as calls. ``ObjectManager`` provides ``with``, and a handle is always true.
 _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
 

@@ -1,4 +1,4 @@
-"""Accept what a class written as a Ray actor says, or refuse it with what to write instead.
+"""Check the options and methods of a class that was written as a Ray actor. An error says what to write instead.
 
 ``docs/from-ray.md`` has the table.
 """
@@ -12,14 +12,14 @@ from typing import Any
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.methods import static
 
-#: Options whose purpose every replicated object meets, whatever their values.
+#: Ray's options that are accepted with any value, since a replicated object does what they are for anyway.
 _MET = frozenset(
     """allow_out_of_order_execution concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
 _NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Remove it; keep heavy work in a Ray actor"
 _NO_NODE = "an object is on every replica. Remove it; choose the replicas' nodes by concoord.init(label_selector=...)"
-#: Ray's other options, with why they cannot work and what does.
+#: Ray's other options, each with the reason why it cannot work, and with advice.
 _INSTEAD = {
     **dict.fromkeys(("num_cpus", "num_gpus", "memory", "object_store_memory", "resources"), _NO_RESOURCES),
     **dict.fromkeys(("accelerator_type", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
@@ -30,11 +30,11 @@ _INSTEAD = {
     "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
 }
-#: Values of those options that ask for nothing more than an object has.
+#: Values of these options that are accepted, since they ask for nothing special.
 _DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
 
-#: Attributes of Ray's handles, and what takes their place.
+#: Attributes of Ray's handles, each with advice on what to write instead.
 HANDLE_ATTRIBUTES = {
     "__ray_ready__": "An object is ready when its handle is returned: remove the call",
     "__ray_terminate__": "Write concoord.delete(handle)",

@@ -1,12 +1,12 @@
 """Back up an ensemble, and start it again from a backup or from a surviving replica.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
-is first written to a file, which is named by every later error, and by the plans of both ensembles until the new one
-runs (``Plan.rescued``).
+is first written to a rescue file. Every later error names that file, and so do the plans of both ensembles until the
+new one runs (``Plan.rescued``).
 
-The new ensemble takes the name directly from the old one. Until its first view is decided only the recovery can build
-it: callers of ``init`` wait. After an interruption the name stays taken, so that no empty ensemble begins in its place;
-the next ``recover`` continues from the file.
+The new ensemble takes the name directly from the old one. Until the first view is decided, only the recovery can start
+its members, and callers of ``init`` wait. After an interruption the name stays taken, so that no empty ensemble begins
+in its place; the next ``recover`` continues from the file.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 
 logger = logging.getLogger(__name__)
 
-#: How long a replica that has left because of a fault may take to return its state.
+#: How long a replica that has left the view because of a fault may take to return its state.
 _FAULTY_ANSWERS_S = 10.0
 _FILE_NAME = "state"
 
@@ -61,7 +61,7 @@ class _RecoveredState(NamedTuple):
     data: bytes
     #: Where the state is from, for the log.
     origin: str
-    #: The file of an earlier recovery that has the state, if there is one.
+    #: The rescue file of an earlier recovery, if the state was read from one.
     file: Rescued | None = None
 
 
@@ -76,14 +76,14 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
     """
     target, name = checked_target(path), or_default(name)
     until_s = time.monotonic() + timeout_s
-    attachment_to(name).client.call(ListObjects(), readonly=True)  # Fixes what the backup must include.
+    attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     found = status(name)
     if found.leader is None or found.leader.applied_slot is None:
         raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
     # The leader comes last: taking a snapshot would delay its calls.
     asked = sorted(_living(found), key=lambda replica: replica.is_leader)
-    # A deposed leader may still report that it leads, and lack the latest slots. So require what any replica has
-    # applied.
+    # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
+    # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
     plan = attachment_to(name).plan
     _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
@@ -98,15 +98,15 @@ def recover(
     """Start the ensemble again from what is left, after a majority of the acceptors was lost for good. Never automatic.
 
     The state is that of the file ``source`` (from ``concoord.backup``), or else of the most advanced replica that is
-    alive, or has left with a ``fault``, such as a failed disk. **What was acknowledged after
-    that state is lost**; a warning says at which slot it ends. The old ensemble is stopped; its data, if it had
-    ``storage``, stay on disk. The new one has another id: handles must be fetched again, old sessions end within
+    alive, or that has left with a ``fault``, such as a failed disk. **Calls that were acknowledged after that state are
+    lost**; a warning says at which slot it ends. The old ensemble is stopped; its data, if it had ``storage``,
+    stay on disk. The new one has another id: handles must be fetched again, old sessions end within
     ``session_ttl_s`` and release what they held, and fencing tokens are higher than all earlier ones. ``settings`` are
     as for ``init``; without any, the old ensemble's apply.
 
     Without a ``source``, raises ConfigurationError if the ensemble needs no recovery, or if nothing is left of it.
-    **With a source it is always done**: even a healthy ensemble goes back to the state of
-    the file, and the warning says how much further it was.
+    **With a source the recovery always happens**: even a healthy ensemble goes back to the state of the file, and the
+    warning says how many slots it loses.
 
     After an interruption, by ``timeout_s`` or the death of this process, call it again. Without a ``source`` the state
     is kept in a file meanwhile; errors name it, and a call on the same machine finds it.
@@ -133,16 +133,16 @@ def recover(
     seed = state.moved_to(plan.ensemble)
     detach(name)
     try:
-        # Its plan names the file with the state, for anyone who finds the old ensemble half stopped.
+        # The old plan names the rescue file too, for anyone who finds the old ensemble half stopped.
         _take_over(plan, None if old is None else msgspec.structs.replace(old, rescued=rescued), seed, until_s)
     except BaseException as error:
         if rescued is None:
             raise
-        said = f"The recovered state is kept in {rescued}: call concoord.recover({name!r}) again."
+        advice = f"The recovered state is kept in {rescued}: call concoord.recover({name!r}) again."
         if not isinstance(error, Exception):
-            logger.critical("the recovery of %r was interrupted. %s", name, said)
+            logger.critical("the recovery of %r was interrupted. %s", name, advice)
             raise
-        raise ConfigurationError(f"{error} {said}") from error
+        raise ConfigurationError(f"{error} {advice}") from error
     if rescued is not None:
         _discard(rescued)
     text = "%r was recovered from %s, as it was at slot %d: whatever was acknowledged after that is lost%s."
@@ -222,7 +222,7 @@ def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s:
 
 def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _RecoveredState:
     """Return the most advanced state: of replicas that are alive or have left, or from an interrupted recovery."""
-    states = [*_states_of_those_that_left(old, found, until_s), *_rescued_states(old)]
+    states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
     best = max(states, key=lambda state: snapshot_header(state.data).next_slot, default=None)
     living = [(replica.index, replica.applied_slot) for replica in _living(found) if replica.applied_slot]
     if best is not None and all(slot <= snapshot_header(best.data).next_slot for _, slot in living):
@@ -249,7 +249,7 @@ def _rescued_states(old: Plan) -> list[_RecoveredState]:
     return [_RecoveredState(data, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
 
 
-def _states_of_those_that_left(old: Plan, found: EnsembleStatus, until_s: float) -> list[_RecoveredState]:
+def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float) -> list[_RecoveredState]:
     """Return the states of replicas that have left because of a fault, as far as they answer."""
     states = []
     for replica in found.replicas:
@@ -272,9 +272,10 @@ def _living(found: EnsembleStatus) -> list[MemberStatus]:
 
 
 def _state_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: float) -> tuple[int, bytes]:
-    """Return index and state of the first replica that answers. Each state must include every slot below the given one.
+    """Return the index and state of the first replica that answers.
 
-    Each replica gets a share of the remaining time. Raises CallTimeout, or SnapshotFailed if the state is the reason.
+    ``replicas`` are pairs of an index and a slot; that replica's state must include every slot below that one. Each
+    replica gets a share of the remaining time. Raises CallTimeout, or SnapshotFailed if the state cannot be saved.
     """
     refusals = []
     for position, (index, slot) in enumerate(replicas):

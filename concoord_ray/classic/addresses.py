@@ -8,9 +8,7 @@ import os
 import socket
 from typing import Any
 
-from concoord_ray.errors import (
-    ConfigurationError,
-)
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 
 DEFAULT_PORT = 14000
@@ -26,7 +24,7 @@ def numeric(host: str, port: int) -> list[str]:
 
 
 def resolve(part: str) -> list[Address]:
-    """Return the endpoints that one part of ``where`` names. Raises OSError if a lookup fails for now."""
+    """Return the endpoints that one "host:port" or domain names. Raises OSError if a lookup fails for now."""
     address = Address.parse(part, DEFAULT_PORT)
     if part.endswith(f":{address.port}") or part == "localhost" or _is_numeric(address.host):
         return [address]
@@ -69,7 +67,7 @@ def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
     except (module.NXDOMAIN, module.NoAnswer):
         return []
     except importlib.import_module("dns.exception").DNSException as error:
-        reason = str(error).partition(";")[0]  # Only the first server's: the list may be long.
+        reason = str(error).partition(";")[0]  # Only the first server's reason, since the list may be long.
         raise OSError(f"no nameserver resolves {name}: {reason}") from error
 
 

@@ -4,8 +4,8 @@ A bundle is a wheel with all of its dependencies, except Python and, on the ense
 into a directory on ``PYTHONPATH``, or be an entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the
 same name as identical, so the name has a digest of the contents.
 
-The user's own classes are included with the modules that they import from the same directory, and with their proxies:
-existing ones, or else as ``concoord object`` would write them.
+The user's own classes are included, with the modules that they import from the same directory, and with their proxies.
+If a class has no proxy yet, the bundle gets the one that ``concoord object`` would write.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from concoord_ray.errors import ConfigurationError
 
 _OURS = __name__.partition(".")[0]
 _FOLDER = Path("dist")
-#: Packages that the client side imports. It uses Python's own event loop.
-_OF_CLIENTS = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typing_extensions")
+#: The packages that a proxy needs. uvloop is left out: without it, the client uses Python's own event loop.
+_CLIENT_PACKAGES = ("cloudpickle", "dnspython", "msgspec", "pycryptodomex", "typing_extensions")
 #: Files of a dependency that are never imported. This package itself is copied whole.
 _LEFT_OUT = re.compile(r"(^|/)(__pycache__|tests?|SelfTest|bin|\.\.)/|\.(pyx|pxd|pyi|c|h)$")
 _LICENCE = re.compile(r"\.dist-info/(licenses/.*|(LICEN[CS]E|COPYING|NOTICE)[^/]*)$", re.IGNORECASE)
-#: The earliest time that a zip file can have. It is fixed, so that the same contents make the same file.
+#: The time of all files in the archive, the earliest possible one. So the same contents always make the same archive.
 _TIME = (1980, 1, 1, 0, 0, 0)
 
 _COMMAND = '''#!/usr/bin/env python3
@@ -101,7 +101,7 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
     version = metadata.version(_OURS)
     if "+" in version:
         raise ConfigurationError("A bundle cannot create bundles: run this where concoord_ray is installed.")
-    distributions = needed_by(*_OF_CLIENTS)
+    distributions = needed_by(*_CLIENT_PACKAGES)
     if kind == "server":
         distributions = needed_by(f"{_OURS}[dns]")
         for name in (canonicalize_name(_OURS), *needed_by("ray")):
@@ -149,23 +149,27 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
 
 def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield the modules of the user's classes, and their proxies."""
-    for place in map(locate, objects):
-        cls, top = load(place), place.module.partition(".")[0]
-        if place.top is not None and top in sys.stdlib_module_names:
-            raise ConfigurationError(f"In a bundle {place.source} would hide Python's own module {top!r}: rename it.")
-        for file in _modules(place) if place.top is not None else ():
-            yield file.relative_to(place.root).as_posix(), file.read_bytes()
-        proxy = place.proxy.read_text("utf-8") if place.proxy.is_file() else proxy_source(cls, place.name)
-        if f"class {place.class_name}(" not in proxy:
-            raise ConfigurationError(f"{place.proxy} is not a proxy of {place.name}: write one with 'concoord object'.")
-        yield f"{place.proxy_module.replace('.', '/')}.py", proxy.encode()
+    for location in map(locate, objects):
+        cls, top = load(location), location.module.partition(".")[0]
+        if location.top is not None and top in sys.stdlib_module_names:
+            raise ConfigurationError(
+                f"In a bundle {location.source} would hide Python's own module {top!r}: rename it."
+            )
+        for file in _modules(location) if location.top is not None else ():
+            yield file.relative_to(location.root).as_posix(), file.read_bytes()
+        proxy = location.proxy.read_text("utf-8") if location.proxy.is_file() else proxy_source(cls, location.name)
+        if f"class {location.class_name}(" not in proxy:
+            raise ConfigurationError(
+                f"{location.proxy} is not a proxy of {location.name}: write one with 'concoord object'."
+            )
+        yield f"{location.proxy_module.replace('.', '/')}.py", proxy.encode()
 
 
-def _modules(place: ClassLocation) -> Iterator[Path]:
+def _modules(location: ClassLocation) -> Iterator[Path]:
     """Yield the module of a class, and everything that it imports from the same directory."""
     elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
     seen: set[str] = set()
-    waiting = [place.module]
+    waiting = [location.module]
     while waiting:
         module = waiting.pop()
         if module in seen or module.partition(".")[0] in elsewhere:
@@ -173,7 +177,7 @@ def _modules(place: ClassLocation) -> Iterator[Path]:
         seen.add(module)
         package = module.rpartition(".")[0]
         waiting.append(package)
-        beside = place.root.joinpath(*module.split("."))
+        beside = location.root.joinpath(*module.split("."))
         if (beside / "__init__.py").is_file():
             package, file = module, beside / "__init__.py"
         elif beside.with_suffix(".py").is_file():

@@ -9,12 +9,10 @@ import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from concoord_ray.client.client import Client
-from concoord_ray.errors import (
-    ConcoordError,
-    ConfigurationError,
-    NoSuchObject,
-)
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import encode_arguments, encode_class
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import Scope
@@ -28,7 +26,7 @@ NAME = "concoord.endpoints"
 _OWNER = "endpoints"
 _LOOK_AGAIN_S = 2.0
 #: Failed attempts before a warning is logged: a change of leader causes one or two.
-_TELL_AFTER = 3
+_WARN_AFTER_FAILURES = 3
 _CALL_TIMEOUT_S = 5.0
 
 
@@ -50,8 +48,8 @@ class _Leased(Primitive):
     def __init__(self) -> None:
         self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
 
+    @override
     def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``."""
         self.served.pop(scope, None)
 
 
@@ -82,13 +80,13 @@ class Endpoints:
 
     @readonly
     def listed(self) -> list[Served]:
-        """Return every address once, in order. If two sessions list the same one, the later entry counts."""
-        latest = {place: each for served in self._leased.served.values() for place, each in served.items()}
-        return [latest[place] for place in sorted(latest)]
+        """Return every address once, in order. If two sessions list the same one, the later session's entry is used."""
+        latest = {address: each for served in self._leased.served.values() for address, each in served.items()}
+        return [latest[address] for address in sorted(latest)]
 
     @readonly
     def has(self, host: str, port: int, object_name: str, domain: str = "") -> bool:
-        """Return whether the caller's own session lists exactly this."""
+        """Return whether the caller's own session lists this address with this object and domain."""
         served = self._leased.served.get(current().owner.scope, {})
         return served.get((host, port)) == Served(host, port, object_name, domain)
 
@@ -113,11 +111,11 @@ class Listing:
         self._client = client
         self._served = Served(host, port, object_name, domain)
         self._is_closed = threading.Event()
-        self._thread = threading.Thread(target=self._keep, name=f"concoord-listing-{port}", daemon=True)
+        self._thread = threading.Thread(target=self._keep_listed, name=f"concoord-listing-{port}", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Remove the address from the list. If the ensemble does not answer in time, it goes when the session ends."""
+        """Remove the address from the list. If the ensemble does not answer in time, the session's end removes it."""
         self._is_closed.set()
         self._thread.join(_CALL_TIMEOUT_S)
         try:
@@ -126,7 +124,7 @@ class Listing:
         except ConcoordError as error:
             logger.info("%s:%d stays listed until the session ends: %s", *self._served[:2], error)
 
-    def _keep(self) -> None:
+    def _keep_listed(self) -> None:
         failures = 0
         while not self._is_closed.is_set():
             try:
@@ -137,7 +135,7 @@ class Listing:
                 failures = 0
             except ConcoordError as error:
                 failures += 1
-                if failures == _TELL_AFTER:
+                if failures == _WARN_AFTER_FAILURES:
                     logger.warning("%s:%d is not listed in its ensemble, trying again: %s", *self._served[:2], error)
             self._is_closed.wait(_LOOK_AGAIN_S)
 

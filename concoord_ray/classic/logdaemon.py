@@ -9,6 +9,8 @@ from concurrent.futures import Future
 from logging.handlers import RotatingFileHandler
 from typing import Any
 
+from typing_extensions import override
+
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import DEFAULT_PORT, LogReceiver
 
@@ -72,8 +74,8 @@ class _Console(logging.StreamHandler[Any]):
         super().__init__(sys.stdout)
         self._ended = ended
 
-    def handleError(self, _: logging.LogRecord) -> None:  # noqa: N802  # Named by ``logging``.
-        """See ``logging.Handler``."""
+    @override
+    def handleError(self, _: logging.LogRecord) -> None:
         error = sys.exc_info()[1]
         if not self._ended.done():
             is_left = isinstance(error, BrokenPipeError)
@@ -85,8 +87,8 @@ class _File(RotatingFileHandler):
 
     _fault = ""
 
-    def handleError(self, _: logging.LogRecord) -> None:  # noqa: N802  # Named by ``logging``.
-        """See ``logging.Handler``."""
+    @override
+    def handleError(self, _: logging.LogRecord) -> None:
         fault = str(sys.exc_info()[1])
         if fault != self._fault:
             print(f"concoord logdaemon: cannot write {self.baseFilename}: {fault}", file=sys.stderr, flush=True)

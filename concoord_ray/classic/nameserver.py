@@ -42,6 +42,7 @@ import dns.tsig
 import dns.update
 from dns.rdataclass import ANY, IN
 from dns.rdatatype import RdataType
+from typing_extensions import override
 
 from concoord_ray.classic.endpoints import Listing, Served, find_endpoints
 from concoord_ray.classic.proxy import connect
@@ -75,7 +76,7 @@ _MAX_DATAGRAM_BYTES = 1232
 _MAX_QUERY_BYTES = 512
 _MAX_STREAM_BYTES = 65535
 _MAX_CONNECTIONS = 200
-#: Timeout of a connection that is idle, or not read.
+#: Timeout of a connection that is idle, or whose peer does not read.
 _IDLE_S = 10.0
 
 #: Prefix of the TXT record that shows that a domain's records are ours.
@@ -238,7 +239,7 @@ def records_of(
 
 
 class Publisher(Protocol):
-    """A place that records are published to."""
+    """A destination for records: this process's nameserver, or another one."""
 
     def publish(self, records: Records) -> None:
         """Replace the records of the domain. Raises ConcoordError if that fails for now."""
@@ -257,8 +258,8 @@ class EnsembleWatch:
     ) -> None:
         """Publish the records for the first time. Raises ConcoordError if that fails.
 
-        ``where`` and ``token`` are as for ``proxy.connect``. ``nameserver`` is the address of one in this process. It
-        is added to the NS records, also to those of other nameservers for this domain.
+        ``where`` and ``token`` are as for ``proxy.connect``. ``nameserver`` is the address of this process's own
+        nameserver, if it has one. That address is added to the NS records, also in the domain's other nameservers.
         """
         self._domain = domain
         self._where = where
@@ -325,8 +326,8 @@ class EnsembleWatch:
 # Answering queries.
 
 
-class NameServer:
-    """Answers queries for a domain over UDP and TCP, on a thread of its own. Implements ``Publisher``."""
+class NameServer(Publisher):
+    """Answers queries for a domain over UDP and TCP, on a thread of its own."""
 
     def __init__(self, domain: dns.name.Name, host: str, port: int) -> None:
         """Listen; port 0 is any free one. Raises ConfigurationError if the address is not available."""
@@ -349,8 +350,8 @@ class NameServer:
         self._thread = threading.Thread(target=self._run, name=f"concoord-dns-{self.address.port}", daemon=True)
         self._thread.start()
 
+    @override
     def publish(self, records: Records) -> None:
-        """See ``Publisher``."""
         if records == self._published:
             return
         self._published = records
@@ -397,7 +398,7 @@ class NameServer:
         if is_transfer or question.rdclass not in (IN, ANY) or not name.is_subdomain(self._domain):
             return dns.rcode.REFUSED
         response.flags |= dns.flags.AA
-        if kind == RdataType.ANY and is_datagram:  # Against amplification with forged senders.
+        if kind == RdataType.ANY and is_datagram:  # A large answer would help attacks with forged senders.
             response.flags |= dns.flags.TC
             return dns.rcode.NOERROR
         response.answer = self._rrsets(name, _TYPES if kind == RdataType.ANY else [kind])
@@ -456,12 +457,12 @@ class _Datagrams(asyncio.DatagramProtocol):
     def __init__(self, server: NameServer) -> None:
         self._server = server
 
+    @override
     def connection_made(self, transport: Any) -> None:
-        """See ``asyncio.DatagramProtocol``."""
         self._transport: asyncio.DatagramTransport = transport
 
+    @override
     def datagram_received(self, data: bytes, peer: Any) -> None:
-        """See ``asyncio.DatagramProtocol``."""
         if response := self._server.answer(data, peer, is_datagram=True):
             self._transport.sendto(response, peer)
 
@@ -469,15 +470,16 @@ class _Datagrams(asyncio.DatagramProtocol):
 # Writing to other nameservers.
 
 
-class _RemoteZone(ABC):
+class _RemoteZone(Publisher, ABC):
     """Records on another nameserver. Only our own are changed, and only where they differ."""
 
     def __init__(self, domain: dns.name.Name, place: str) -> None:
         self._domain = domain
         self._place = place
 
+    @override
     def publish(self, records: Records) -> None:
-        """See ``Publisher``. Raises ConfigurationError if the domain has records that are not ours."""
+        """Write the records that differ. Raises ConfigurationError if the domain has records that are not ours."""
         there = self._read()
         texts = there.get((self._domain, RdataType.TXT), ())
         is_ours = any(text.startswith(_TXT_PREFIX.encode()) for rdata in texts for text in rdata.strings)
@@ -493,7 +495,7 @@ class _RemoteZone(ABC):
             logger.info("%s: %d records written, %d deleted", self._place, len(changed), len(gone))
 
     def _is_host(self, name: dns.name.Name) -> bool:
-        """Return whether this is one of our names for an address."""
+        """Return whether this is a name that we give to a host, such as ``ip-192-0-2-1.locks.example``."""
         return name.parent() == self._domain and name.labels[0].startswith(b"ip-")
 
     @abstractmethod
@@ -587,8 +589,8 @@ class Route53(_RemoteZone):
         self._client = boto3.client("route53")
         self._zone = zone
 
+    @override
     def publish(self, records: Records) -> None:
-        """See ``Publisher``."""
         try:
             super().publish(records)
         except self._errors as error:

@@ -1,10 +1,10 @@
-"""Proxies: objects of an ensemble, for processes that know an address of it and need no Ray.
+"""Proxies: the objects of an ensemble, for a process that knows one of its endpoints. That process needs no Ray.
 
-``concoord object`` writes a class for each replicated one, with its methods; ``Proxy`` is their base. A process has one
-connection, with one session, to each ensemble, however many proxies it has.
+``concoord object`` writes a proxy class with the methods of a replicated class; ``Proxy`` is its base. A process has
+one ``ProxySession`` with each ensemble, however many proxies it has.
 
-A connection learns the members' addresses by itself. The address that it began with is asked again only when no replica
-can be reached, or when another ensemble has replaced the first; proxies then go on with the new one.
+The client learns the members' addresses by itself. It asks the endpoint again only when no replica can be reached, or
+when another ensemble has replaced the first. Proxies then go on with the new ensemble.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ import time
 from collections.abc import Callable, Container, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
+
+from typing_extensions import override
 
 from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
@@ -45,7 +47,7 @@ _LEAST_S = 1.0
 _LOOK_AGAIN_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
-#: The memory address in the default ``__repr__``, which is that of some replica.
+#: The memory address in the default ``__repr__``. It is removed, since it is an address in some executor.
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
@@ -53,10 +55,10 @@ class ProxySession:
     """This process's session in one ensemble."""
 
     def __init__(self, ticket: Ticket) -> None:
-        """See ``connect``."""
+        """Start a client for the ensemble of the ticket. Use ``connect``, which shares sessions."""
         self._ticket = ticket
         #: The addresses where the ensemble was found, with the token for each.
-        self.places: dict[tuple[str, Token | None], None] = {}
+        self.endpoints: dict[tuple[str, Token | None], None] = {}
         self._lock = threading.Lock()
         self._client = self._open(ticket.directory)
 
@@ -80,7 +82,7 @@ class ProxySession:
 
     def found_at(self, where: str, token: Token | None, ticket: Ticket) -> None:
         """Record that the ensemble was found at an address."""
-        self.places[where, token] = None
+        self.endpoints[where, token] = None
         self.client.learn(ticket.directory)
 
     def forked(self) -> None:
@@ -104,10 +106,13 @@ class ProxySession:
         return client
 
     def _is_current(self) -> bool:
-        """Ask the endpoints for new addresses, without a leader. Returns False if only other ensembles answer."""
+        """Ask the endpoints for the members' addresses. Return False if only other ensembles answer there.
+
+        The client calls this while it finds no leader.
+        """
         is_another = False
-        for where, token in list(self.places):
-            with contextlib.suppress(ConcoordError):  # Asked again soon.
+        for where, token in list(self.endpoints):
+            with contextlib.suppress(ConcoordError):  # The client asks again soon.
                 ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
                 if _key(ticket) == _key(self._ticket):
                     self._client.learn(ticket.directory)
@@ -204,18 +209,18 @@ class Proxy(ObjectManager, Reference):
     unpickles it connects by itself, with ``CONCOORD_TOKEN``.
     """
 
-    #: The name of its object in the ensemble; empty for the object of the endpoint.
+    #: The name of its object in the ensemble; if empty, the object that the endpoint's ticket names.
     _concoord_object = ""
 
     def __init__(self, where: str, *, token: str | Token | None = None, timeout: float | None = None) -> None:
         """Connect; see ``connect``. ``timeout`` limits that, in seconds, and not the calls."""
         super().__init__()
         token = known_token(token)
-        self._concoord_place = where, token, timeout
+        self._concoord_endpoint = where, token, timeout
         self._concoord_target = self._concoord_find()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        where, _, timeout = self._concoord_place
+        where, _, timeout = self._concoord_endpoint
         return _connected, (type(self), where, timeout)
 
     if not TYPE_CHECKING:  # Hidden, so that type checkers refuse it too.
@@ -263,7 +268,7 @@ class Proxy(ObjectManager, Reference):
         return self._concoord_ask(submit)
 
     def _concoord_ask(self, ask: Callable[[_ProxiedObject, Client], T]) -> T:
-        """Run ``ask`` on the object; if its ensemble is gone, on that of the ensemble now at the same address."""
+        """Run ``ask`` on the object. If its ensemble is gone, look for the object at the same address, and retry."""
         while True:
             target = self._concoord_target
             client = target.connection.client
@@ -276,7 +281,7 @@ class Proxy(ObjectManager, Reference):
 
     def _concoord_find(self) -> _ProxiedObject:
         """Wait until the object exists, and return it."""
-        where, token, timeout = self._concoord_place
+        where, token, timeout = self._concoord_endpoint
         until_s = _until_s(timeout)
         connection, ticket = _connect(where, token, until_s)
         name, info = self._concoord_object or ticket.object_name, ticket.object
@@ -300,7 +305,7 @@ class Proxy(ObjectManager, Reference):
         try:
             return self._concoord_ask(show)
         except ConcoordError as error:  # Tracebacks and debuggers call this too.
-            return f"<{type(self).__name__} at {self._concoord_place[0]}: {type(error).__name__}: {error}>"
+            return f"<{type(self).__name__} at {self._concoord_endpoint[0]}: {type(error).__name__}: {error}>"
 
     def _concoord_waits(self) -> Any:
         """Return the object's ``wait``, as ``WaitFor`` needs it."""
@@ -308,23 +313,23 @@ class Proxy(ObjectManager, Reference):
 
     # Internal to the package.
 
+    @override
     def concoord_reference(self) -> tuple[str, int]:
-        """See ``Reference``."""
         return self._concoord_target.connection.client.boot.ensemble, self._concoord_target.info.object_id
 
+    @override
     def concoord_methods(self) -> Container[str]:
-        """See ``ObjectManager``."""
         return self._concoord_target.flags
 
+    @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        """See ``ObjectManager``."""
         target, client = self._concoord_target, self._concoord_target.connection.client
         return client, functools.partial(target.command_of, client, current_owner())
 
 
 def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
     """Unpickle a proxy. This process, or the one it was forked from, may know the token."""
-    known = dict(place for connection in _connections.values() for place in connection.places)
+    known = dict(each for connection in _connections.values() for each in connection.endpoints)
     return cls(where, token=known.get(where), timeout=timeout)
 
 
@@ -335,7 +340,7 @@ def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, 
 
 
 def _find_object(client: Client, name: str) -> ObjectInfo:
-    """Return the object with a name, or without one the only object. Raises NoSuchObject if it does not exist yet."""
+    """Return the object called ``name``, or the only object if ``name`` is empty. Raises NoSuchObject."""
     if name:
         info: ObjectInfo = client.call(Lookup(name), readonly=True)
         return info
@@ -378,7 +383,7 @@ def leaves(method: Callable[P, T]) -> Callable[P, T]:
         error = args[1]
         try:
             encode(error)
-        except Exception:  # Any error of a user's class when pickled.
+        except Exception:  # Pickling a user's exception may raise anything.
             error = RuntimeError(f"{type(error).__name__}: {said(error)}")
         return proxy._concoord_call("__exit__", (None if error is None else type(error), error, None), {})
 

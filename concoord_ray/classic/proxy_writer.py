@@ -95,7 +95,7 @@ _CONSTRUCTOR = "__concoordinit__"
 _LONGEST_DEFAULT = 50
 _MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
 
-#: The names that an annotation may have to be copied into a proxy.
+#: An annotation is copied into a proxy only if it consists of these names.
 _PLAIN_TYPES = frozenset({"None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "set", "str", "tuple"})
 
 
@@ -145,45 +145,47 @@ def run(options: argparse.Namespace) -> int:
         if always or options.verbose:
             print(f"concoord object: {text}", file=sys.stderr)
 
-    place = user_classes.locate(options.objectname)
-    say(f"{place.name} is in {place.source or place.module}.")
+    location = user_classes.locate(options.objectname)
+    say(f"{location.name} is in {location.source or location.module}.")
     if options.safe:
-        _check_harmless(place)
+        _check_harmless(location)
         say("nothing in its source is known to do harm.")
-    cls = user_classes.load(place)
+    cls = user_classes.load(location)
     try:
         methods = method_flags(cls)
-        found = findings(cls, methods) if place.top is not None else []
-        text = proxy_source(cls, place.name, futures=options.proxytype >= 2)
+        found = findings(cls, methods) if location.top is not None else []
+        text = proxy_source(cls, location.name, futures=options.proxytype >= 2)
     except Exception as error:  # Inspecting a user's class may raise anything.
-        raise ConfigurationError(f"{place.name} cannot be inspected: {type(error).__name__}: {said(error)}.") from error
+        raise ConfigurationError(
+            f"{location.name} cannot be inspected: {type(error).__name__}: {said(error)}."
+        ) from error
     check_names(cls, methods)
     for finding in found:
         if finding.rule.is_sure and options.safe:
             raise ConfigurationError(str(finding))
         say(f"warning: {finding}", always=finding.rule.is_sure)
-    command = f"concoord object -o {place.name} -p {options.proxytype}"
-    _write(place.proxy, f"# Written by: {command}\n", text, force=options.force)
-    print(f"Wrote {os.path.relpath(place.proxy)}: from {place.proxy_module} import {place.class_name}")
+    command = f"concoord object -o {location.name} -p {options.proxytype}"
+    _write(location.proxy, f"# Written by: {command}\n", text, force=options.force)
+    print(f"Wrote {os.path.relpath(location.proxy)}: from {location.proxy_module} import {location.class_name}")
     if options.token is not None:
         say("the token is not in it: set CONCOORD_TOKEN where the proxy is used, or give it token=.", always=True)
     return 0
 
 
-def _check_harmless(place: ClassLocation) -> None:
-    if place.source is None:
-        raise ConfigurationError(f"The source of {place.name} is not available.")
+def _check_harmless(location: ClassLocation) -> None:
+    if location.source is None:
+        raise ConfigurationError(f"The source of {location.name} is not available.")
     try:
-        found = find_harm(place.source, place.root)
+        found = find_harm(location.source, location.root)
     except (OSError, SyntaxError, ValueError) as error:
-        raise ConfigurationError(f"The source of {place.name} cannot be read: {error}.") from error
+        raise ConfigurationError(f"The source of {location.name} cannot be read: {error}.") from error
     if found:
         more = f" ({len(found) - 1} more)" if len(found) > 1 else ""
-        raise ConfigurationError(f"{place.name} may do harm: {found[0]}{more}.")
+        raise ConfigurationError(f"{location.name} may do harm: {found[0]}{more}.")
 
 
 def _write(file: Path, origin: str, text: str, *, force: bool) -> None:
-    """Write a proxy, but replace only an unedited one."""
+    """Write a proxy's file. Without ``force``, refuse to replace a file that was edited."""
     file = file.resolve()  # Keep a symbolic link.
     try:
         if file.exists() and not force and not _is_as_written(file.read_text(encoding="utf-8", errors="replace")):
@@ -214,7 +216,7 @@ def _checksum(text: str) -> str:
 
 
 class Harm(NamedTuple):
-    """One place in the source that could do harm."""
+    """One line of source that could do harm."""
 
     file: Path
     line: int
@@ -242,16 +244,16 @@ def find_harm(source: Path, folder: Path) -> list[Harm]:
     found: list[Harm] = []
     files = _run_by_import(folder, source.relative_to(folder).with_suffix("").parts)
     for file in files:
-        look = _HarmFinder(file, folder, ast.parse(file.read_bytes(), filename=str(file)))
-        found += look.found
-        files += [each for each in dict.fromkeys(look.others) if each not in files]
+        finder = _HarmFinder(file, folder, ast.parse(file.read_bytes(), filename=str(file)))
+        found += finder.found
+        files += [each for each in dict.fromkeys(finder.others) if each not in files]
     return found
 
 
 def _run_by_import(folder: Path, name: Sequence[str]) -> list[Path]:
     """Return the files in a folder that run when a module is imported: those of its packages, then its own."""
-    places = [folder.joinpath(*name[: count + 1]) for count in range(len(name))]
-    return [file for at in places for file in (at / "__init__.py", at.with_suffix(".py")) if file.is_file()]
+    paths = [folder.joinpath(*name[: count + 1]) for count in range(len(name))]
+    return [file for at in paths for file in (at / "__init__.py", at.with_suffix(".py")) if file.is_file()]
 
 
 class _HarmFinder(ast.NodeVisitor):
@@ -347,7 +349,7 @@ class _HarmFinder(ast.NodeVisitor):
             self.generic_visit(node)
 
     def visit_Constant(self, node: ast.Constant) -> None:
-        """Check a text, which may be an attribute's name, or a format string with some."""
+        """Check a string, which may be the name of an attribute, or a format string that contains such names."""
         for found in re.findall(r"__\w+__|(?<=\.)\w+", node.value) if isinstance(node.value, str) else ():
             self._judge_name(node, found)
 
@@ -410,7 +412,8 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
 def _in_order(cls: type, methods: Container[str]) -> Iterator[str]:
     """Yield the methods in the order of their definition, those of base classes last.
 
-    A class with ``acquire`` and ``release`` uses these as a context manager, as a handle does.
+    If the class has ``acquire`` and ``release``, its ``__enter__`` and ``__exit__`` are left out: ``with proxy`` then
+    acquires and releases, as ``with handle`` does.
     """
     is_lock = "acquire" in methods and "release" in methods
     unwritten = {"__enter__", "__exit__"} if is_lock or "__enter__" not in methods else set()
@@ -574,8 +577,8 @@ def literal(value: Any) -> str | None:
         return None if None in items else f"{begin}{inside}{end}"
     if kind is dict:
         entries = [(literal(key), literal(each)) for key, each in value.items()]
-        is_said = all(None not in entry for entry in entries)
-        return "{" + ", ".join(f"{key}: {each}" for key, each in entries) + "}" if is_said else None
+        is_literal = all(None not in entry for entry in entries)
+        return "{" + ", ".join(f"{key}: {each}" for key, each in entries) + "}" if is_literal else None
     return None
 
 

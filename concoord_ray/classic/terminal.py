@@ -1,16 +1,17 @@
 """``concoord replica`` and ``concoord acceptor``: run a member of an ensemble in the foreground.
 
-Options, the port, the address of ``-b`` and the token are checked before anything is started. The port is bound first:
-proxies and other terminals may connect before the ensemble is ready, and wait there.
+Options, the port, the address of ``-b`` and the token are checked before anything is started. The port is bound first,
+so proxies and other terminals can connect before the ensemble is ready, and wait for it.
 
 Once the member is ready, the main thread only waits for a signal, so that Ctrl-C works whatever state Ray is in.
 
 Ray runs the members. A terminal only changes their number:
 
-- A terminal that joins takes over a member of its role without a terminal: the ensemble's first one, or one whose
-  terminal was killed. If there is none, it adds a member on its own node.
+- A terminal that joins takes over a member of its role that has no terminal: the ensemble's first member, or one whose
+  terminal was killed. If there is no such member, the terminal adds one on its own node.
 - A terminal that leaves removes a member, unless it is the only one of its role. The last terminal stops the ensemble.
-- ``resize`` removes the member with the highest index. Its terminal continues with the leaving terminal's member.
+- A resize always removes the member with the highest index. If that is not the leaving terminal's member, the terminal
+  that loses its member takes over the member of the leaving one.
 """
 
 from __future__ import annotations
@@ -76,23 +77,23 @@ from concoord_ray.protocol.commands import Lookup, ObjectInfo
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 #: Ports to try if none is given.
 _PORTS = 50
-#: Timeouts for the ensemble of ``-b``: while nothing answers, since its terminal may have been started just now; and
-#: while that terminal starts Ray and the ensemble.
+#: Timeouts for the ensemble of ``-b``. The first applies while nothing answers there, since its terminal may have been
+#: started just now. The second applies while that terminal starts Ray and the ensemble.
 _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _JOIN_TIMEOUT_S = 120.0
 _LEAVE_TIMEOUT_S = 15.0
 _LOOK_INTERVAL_S = 1.0
-#: A signal this soon after another is its repetition: shells and wrappers do that.
+#: A signal this soon after another counts as the same one, since shells and wrappers repeat signals.
 _REPEATED_S = 1.0
 _RAY_PORT = 6379
 #: Part of Ray's error if its clusters require a token, and this machine has none.
-_NO_TOKEN = "get-auth-token --generate"
+_GENERATE_TOKEN = "get-auth-token --generate"
 
 _LOOK_AGAIN_S = 0.05
-#: The prefixes of the two kinds of lock names.
+#: The prefixes of the lock names: for the lock of a member that has a terminal, and for the lock to join or leave.
 _MEMBER, _TURN = "terminal", "turn"
-#: The smallest bundle that Ray accepts.
+#: The smallest bundle of resources that Ray accepts for a placement group.
 _SMALLEST_BUNDLE = {"memory": 1.0}
 
 
@@ -371,7 +372,10 @@ class _Tickets:
 
 @contextlib.contextmanager
 def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Callable[[], None]]:
-    """Have the member send its log here and to ``-l``, before any call is served. Yield a function that asks again."""
+    """Have the member send its log here and to ``-l``, before any call is served.
+
+    Yield a function that repeats the request, which a restarted member needs.
+    """
     formatter = logging.Formatter(_LOG_FORMAT)
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     receiver = LogReceiver(here, 0, lambda record: say(formatter.format(record)))
@@ -409,7 +413,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], 
             tickets.renew()
 
     def keep_looking() -> None:
-        told = ""
+        last_fault = ""
         while not is_over.is_set():
             fault = ""
             try:
@@ -418,9 +422,9 @@ def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], 
                 fault = str(error)
             except Exception as error:  # Ray raises various errors while the member restarts, or GCS is away.
                 fault = f"{terminal.role} {terminal.index} of {name} does not answer ({type(error).__name__})."
-            if fault != told and not is_over.is_set():
+            if fault != last_fault and not is_over.is_set():
                 say(fault or f"{terminal.role} {terminal.index} of {name} answers again.")
-            told = fault
+            last_fault = fault
             is_over.wait(_LOOK_INTERVAL_S)
 
     host, port = tickets.address
@@ -509,13 +513,13 @@ class LeaveOutcome(enum.Enum):
 
 
 class Terminal:
-    """This process's membership of an ensemble. Thread-safe.
+    """This process's claim on one member of an ensemble. Thread-safe.
 
     Terminals join and leave one at a time. A terminal that leaves gives up its member before it waits for its turn. So
     if several leave together, the last one finds no other terminal, and stops the ensemble.
 
-    Placement groups serve as locks: one for each member with a terminal, and one for the turn. Ray gives a name only
-    once, and removes a group when the process that made it has ended in any way. Names are unique within a Ray
+    Placement groups serve as locks: one for each member with a terminal, and one for the turn. Ray lets only one group
+    have a name, and removes a group when the process that made it has ended in any way. Names are unique within a Ray
     namespace, so every terminal must use ``records.NAMESPACE``.
     """
 
@@ -560,9 +564,9 @@ class Terminal:
                 return LeaveOutcome.SHRUNK
 
     def follow(self, timeout_s: float) -> bool:
-        """Continue with another member if its own was removed, or with the ensemble that was recovered from this one.
+        """Take over another member if this terminal's member was removed, or the ensemble was replaced by a recovery.
 
-        Return False if no member is left for it.
+        Return False if no member is left for this terminal.
         """
         until_s = time.monotonic() + timeout_s
         while True:
@@ -678,12 +682,12 @@ def start_ray() -> str:
     """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError."""
     port = _free_port(_RAY_PORT) or _free_port(0)
     begin = ["start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"]
-    exit_code, said = _run_ray(*begin)
-    if exit_code and _NO_TOKEN in said:  # Ray was never used on this machine.
-        _run_ray(*_NO_TOKEN.split())
-        exit_code, said = _run_ray(*begin)
+    exit_code, output_text = _run_ray(*begin)
+    if exit_code and _GENERATE_TOKEN in output_text:  # Ray was never used on this machine.
+        _run_ray(*_GENERATE_TOKEN.split())
+        exit_code, output_text = _run_ray(*begin)
     if exit_code:
-        reason = said.splitlines()[-1] if said else f"'ray start' has ended with {exit_code}"
+        reason = output_text.splitlines()[-1] if output_text else f"'ray start' has ended with {exit_code}"
         raise ConfigurationError(f"No Ray cluster runs on this machine, and none can be started: {reason}")
     return f"127.0.0.1:{port}"
 

@@ -1,7 +1,7 @@
-"""Tickets: what a process needs to become a client of an ensemble, served by endpoints at addresses known beforehand.
+"""Tickets, and the endpoints that serve them. A ticket has all that a process needs to become a client of an ensemble.
 
-A terminal that runs a member serves them at the address of its ``-a`` and ``-p``. An endpoint carries no calls: with a
-ticket a process talks to the leader itself.
+An endpoint has an address that is known beforehand: a terminal that runs a member serves tickets at the address of its
+``-a`` and ``-p``. An endpoint carries no calls: with a ticket a process talks to the leader itself.
 
 **With a token** both sides prove that they know it by the handshake of members (``net.handshake``); it is never sent.
 The ticket contains the ensemble's secret. It is encrypted (XChaCha20-Poly1305) with a key derived from the token. An
@@ -31,6 +31,7 @@ from typing import Annotated, Any, NoReturn
 
 import msgspec
 from Cryptodome.Cipher import ChaCha20_Poly1305
+from typing_extensions import override
 
 from concoord_ray.classic.addresses import is_loopback, numeric, resolve
 from concoord_ray.errors import (
@@ -41,7 +42,7 @@ from concoord_ray.errors import (
     Unauthorized,
 )
 from concoord_ray.net.blocking import BlockingConnection
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, Handler
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
 from concoord_ray.net.links import Listener
 from concoord_ray.net.sockets import new_event_loop
@@ -64,7 +65,7 @@ _SILENT_S = 2.0
 _KEY_ROUNDS = 100_000
 _NONCE_BYTES = 24
 _MAX_FRAME_BYTES = 16 << 20
-#: The ensemble's name in this handshake.
+#: Stands in for the ensemble's id in the handshake, since the client does not know that id yet.
 _PURPOSE = "a ticket"
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=_NONCE_BYTES, max_length=_NONCE_BYTES)]
@@ -79,9 +80,9 @@ class Ticket(msgspec.Struct, frozen=True):
     boot: Boot
     #: The members, as far as the endpoint knows them.
     directory: Directory
-    #: The object that the endpoint stands for, empty for none; and what handles know of it, None if it does not exist
-    #: yet.
+    #: The name of the object that the endpoint stands for, empty for none.
     object_name: str = ""
+    #: The description of that object, None if it does not exist yet.
     object: ObjectInfo | None = None
     #: The Ray cluster that the members are on, as ``ray.init`` takes it.
     ray_address: str = ""
@@ -167,7 +168,7 @@ def _identity() -> PeerIdentity:
 # The endpoint.
 
 
-class Endpoint:
+class Endpoint(Handler):
     """Serves tickets on a thread of its own, so that clients cannot hold up the rest of the process."""
 
     def __init__(
@@ -176,8 +177,8 @@ class Endpoint:
         """Listen; port 0 is any free one.
 
         ``make_ticket`` is called on the endpoint's thread for each client, so it must be quick. While it raises a
-        ConcoordError, clients retry; they get its text if that takes too long. Without a ``token`` that of
-        ``CONCOORD_TOKEN`` is required from clients.
+        ConcoordError, clients retry; a client that gives up reports that error's text. ``token`` defaults to
+        ``CONCOORD_TOKEN``.
 
         Raises ConfigurationError if the address is not available, or if it is no loopback address and there is no
         token.
@@ -219,14 +220,13 @@ class Endpoint:
         finally:
             self._loop.close()
 
-    # connection.Handler
-
+    @override
     def opened(self, connection: Connection) -> None:
-        """See ``Handler``. After the handshake the client has as long again to ask."""
+        """Close the connection unless the client asks within ``HANDSHAKE_TIMEOUT_S``."""
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, connection.close)
 
+    @override
     def received(self, connection: Connection, payloads: list[bytes]) -> None:
-        """See ``Handler``."""
         try:
             asked = _decode_ask(payloads[0]).nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
@@ -238,8 +238,9 @@ class Endpoint:
         connection.send(_encode(_Sealed(nonce, data, proof)))
         connection.close()
 
+    @override
     def closed(self, connection: Connection, error: Exception | None) -> None:
-        """See ``Handler``."""
+        pass
 
     def _answer(self) -> _TicketReply:
         try:
@@ -272,7 +273,7 @@ def fetch_ticket(
     endpoint answers that it is not ready, the limit is ``starting_timeout_s``, if that is longer.
 
     Raises Unauthorized at once for a wrong or missing token (``CONCOORD_TOKEN``, unless it is given), and
-    ConfigurationError for an invalid address, or one of something else.
+    ConfigurationError for an invalid address, or if something other than an endpoint answers there.
     """
     token, begun_s = known_token(token), time.monotonic()
     where = re.sub(r"\s*,\s*", ",", _text("address", where).strip())

@@ -39,7 +39,7 @@ class ClassLocation(NamedTuple):
     class_name: str
     #: The module's source file.
     source: Path | None
-    #: The spec of the name's first package or module, if it is the user's own.
+    #: The spec of the top-level package or module in the name. It is None for shipped and installed classes.
     top: ModuleSpec | None
 
     @property
@@ -59,7 +59,7 @@ class ClassLocation(NamedTuple):
         If ``<module>proxy`` is the proxy of another class of the module, it is ``<module><class>proxy``.
         """
         module, first = self.module.rpartition(".")[2] if self.top is None else self.module, ""
-        with contextlib.suppress(OSError):  # There is none; or whoever writes it will find out what is wrong.
+        with contextlib.suppress(OSError):  # No proxy exists yet. Any other error shows when it is written.
             first = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
         written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", first)
         is_others = written is not None and written[1] != self.class_name

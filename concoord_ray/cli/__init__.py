@@ -47,8 +47,8 @@ _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
 def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     """Return the parser of the whole command line, or of one command. The ``run`` of its result executes the command.
 
-    Without Ray or dnspython, the whole parser says so of the commands that take it. Raises ConfigurationError for one
-    that does.
+    If Ray or dnspython is missing, the parser of the whole command line marks the commands that need it. Asking for the
+    parser of such a command raises ConfigurationError.
     """
     parser = argparse.ArgumentParser(
         prog="concoord", description="Ensembles on a Ray cluster: start, look after, stop."
@@ -115,7 +115,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     command = next((each for each in arguments if not each.startswith("-")), None)
     results = sys.stdout
     try:
-        if is_process:  # Ctrl-C waits: an interrupted import may print a traceback, and go on.
+        if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             if command in ("replica", "acceptor"):
                 _hide_token(arguments)

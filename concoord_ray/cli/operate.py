@@ -1,6 +1,6 @@
 """The commands that start an ensemble, show it and its objects, change it, and stop it.
 
-A result that is shown is a text for people, or JSON for programs; it is printed once, or repeatedly with ``--watch``.
+A command prints its result as text for people or as JSON for programs: once, or repeatedly with ``--watch``.
 Names and reprs come from users. Control characters and line breaks in them are always escaped.
 """
 
@@ -261,7 +261,7 @@ def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:
 
 
 def faults_of(status: EnsembleStatus) -> list[str]:
-    """Return the faults of members, each once and those that cannot serve first; then the quarantined objects."""
+    """Return each fault of the members once, then the quarantined objects. Members that cannot serve come first."""
     faulty: dict[str, list[str]] = {}
     for member in sorted(_members(status), key=lambda member: member.alive):
         faults = [member.fault] if member.fault else []
@@ -665,7 +665,7 @@ def _kill_session(options: argparse.Namespace) -> int:
     connect(options.address)
     if not options.yes and sys.stdin.isatty():
         uses = ensemble.session_uses(options.session, ensemble=options.name)
-        print(_told(uses, "holds", "Waiting calls"), file=sys.stderr)
+        print(_session_lines(uses, "holds", "Waiting calls"), file=sys.stderr)
         print(f"End session {options.session}? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             print("Nothing was changed.", file=sys.stderr)
@@ -676,11 +676,11 @@ def _kill_session(options: argparse.Namespace) -> int:
 
 def ended_as_text(uses: SessionUses) -> str:
     """Return what the session held, as text."""
-    return _told(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
+    return _session_lines(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
 
 
-def _told(uses: SessionUses, verb: str, waiting: str) -> str:
-    """Return lines with the process, each thing that it holds or held, and its number of waiting calls."""
+def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
+    """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
     held = [(use, holder) for use in uses.used for holder in use.holders]
     rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder)) for use, holder in held]
     lines = [f"Session {uses.session} ({printable(uses.process)}) {verb}{':' if rows else ' nothing.'}"]
@@ -768,7 +768,7 @@ def show(
 
 
 def _repeated(look: Callable[[], _T], found: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
-    """Yield the last result for ever, with the error if the latest attempt failed."""
+    """Call ``look`` at intervals, for ever. Yield its last good result, with the error if the latest call failed."""
     fault = ""
     while True:
         yield found, fault

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.api import ensemble
 from concoord_ray.cli.operate import add_limit, existing_plan, status_as_plain
@@ -119,7 +120,7 @@ class Observer:
 
 
 class PageData:
-    """The page's data. The uses are queried separately, since they are not available without a leader."""
+    """The page's data. Holders and waiters are queried apart from the status, since only a leader can report them."""
 
     def __init__(
         self,
@@ -156,8 +157,9 @@ class Server(ThreadingHTTPServer):
             text = f"Cannot listen at {address}, port {port}: {error}. Choose another by -p."
             raise ConfigurationError(text) from error
 
+    @override
     def server_bind(self) -> None:
-        """See ``HTTPServer``, whose method would also do a slow DNS lookup for an unused name."""
+        """Only bind. ``HTTPServer`` would also do a slow DNS lookup, for a name that is never used."""
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
 

@@ -1,7 +1,7 @@
 """The fast path: a thread that blocks for a call sends it and reads the reply itself, so no other thread has to wake.
 
-It is only a shortcut. If the reply is late, or anything unexpected happens, the client's loop takes over the same
-record and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS.
+It is only a shortcut. If the reply is late, or anything unexpected happens, the client's event loop takes over
+the ``PendingCall`` and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS.
 """
 
 from __future__ import annotations
@@ -33,12 +33,13 @@ from concoord_ray.roles.wire import decode, encode
 
 logger = logging.getLogger(__name__)
 
-#: The largest command for the fast path: a longer one would hold up what is urgent.
+#: The largest command for the fast path. A longer one is for the loop, where urgent frames can overtake it.
 _MAX_BYTES = 64 << 10
-#: After how many calls without a connection to open one, and after how long again if it has failed.
+#: A connection is opened after this many calls without one.
 _OPEN_AFTER_CALLS = 3
+#: The pause before a new connection is opened, after one has failed.
 _OPEN_AGAIN_S = 1.0
-#: How long a call may take here. The others are for the client's loop, which knows of timeouts and changes of leader.
+#: How long a thread waits for its reply. Then the loop takes over, which handles timeouts and changes of leader.
 PATIENCE_S = 0.1
 #: After this time ``end_if_late`` closes the connection under a call.
 _LATE_S = 2 * PATIENCE_S
@@ -76,14 +77,14 @@ class FastConnection(BlockingConnection):
                 if type(message) is Burst:
                     message = next((each for each in message.messages if _answers(each, entry)), message)
                 if type(message) is Reply or type(message) is Busy:
-                    # Others are late answers to calls that went on by the loop.
+                    # Any other answer is a late one, to a call that the loop has taken over.
                     if message.seq == entry.seq and message.session == entry.session:
                         return message
                 elif isinstance(message, NotLeader):
                     raise ConnectionAbortedError("the replica does not lead")
 
     def end_if_late(self) -> None:
-        """End an exchange that the kernel's timeout does not end, since each signal to the process starts it anew."""
+        """End an exchange that is overdue. The kernel's timeout may never expire, since each signal restarts it."""
         if time.monotonic() > self._late_at_s:
             with contextlib.suppress(OSError):  # It is closed.
                 self._sock.shutdown(socket.SHUT_RDWR)
@@ -133,21 +134,21 @@ class FastPath:
             self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
 
     def _exchange(self, connection: FastConnection, call: PendingCall) -> bool:
-        """Send a call and read its reply. Return whether the connection is good for the next."""
+        """Send a call and read its reply. Return whether the connection can be used for the next call."""
         entry = self._caller.number(call)
         if entry is None or len(entry.command) > _MAX_BYTES:
             return True
         call.may_be_sent = not call.readonly
         try:
             reply = connection.exchange(entry, readonly=call.readonly)
-        except (OSError, ConcoordError, ValueError):  # Closed, or not understood: the loop finds out more.
+        except (OSError, ConcoordError, ValueError):  # The connection failed. The loop sends the call again.
             return False
         if reply is None:
             return call.flags & PARKS != 0
         if not isinstance(reply, Reply):
             call.may_be_sent = False
             return False
-        if reply.outcome is not REFUSED:  # Else the loop gets the same answer, and knows what to do.
+        if reply.outcome is not REFUSED:  # The loop handles a refusal: it gets the same answer again.
             self._caller.answered(call, reply)
         return True
 
@@ -189,5 +190,9 @@ class FastPath:
 
 
 def in_background(function: Callable[..., object], *arguments: object) -> None:
-    """Run a function on a new daemon thread. ``Thread.start`` would wait for that thread, where a finalizer may run."""
+    """Run a function on a new daemon thread, without waiting for that thread to start.
+
+    ``Thread.start`` would wait. That can deadlock: the garbage collector may run a finalizer on the new thread, and the
+    finalizer may make a call that needs the waiting thread.
+    """
     _thread.start_new_thread(function, arguments)

@@ -2,15 +2,15 @@
 
 One read is one ``Handler.received`` with every payload that it completed. All that is sent in one turn of the event
 loop is one ``transport.write``; a lone frame may skip the queue (``send_now``). Large payloads leave in pieces, so that
-small ``urgent`` frames can overtake them: else 50 MB on their way to a peer would look like the death of the sender,
-and its successor would send them again.
+small ``urgent`` frames can overtake them. Otherwise heartbeats would wait behind 50 MB, the peer would take the sender
+for dead, and the sender's successor would send the 50 MB again.
 
 Invariants:
 
 - ``Handler.opened`` comes first, ``Handler.closed`` exactly once and last, ``Handler.received`` only in between and
   never after ``close()``.
 - Frames arrive in the order in which they were sent, without gaps, until the connection ends; only urgent ones may
-  overtake others, and each other. The layers above send again what was lost then.
+  overtake others, and each other. Frames that are lost with a connection are sent again by the layers above.
 - If more than ``_MAX_SEND_BUFFER_BYTES`` wait, the transport's own buffer included, the connection is cut.
 """
 
@@ -40,10 +40,10 @@ class Flushable(Protocol):
 class WriteCoalescer:
     """Writes the frames that the connections of one event loop send in one turn together.
 
-    Those sent while a read is being handled are written when its handler returns, all others at the end of the turn.
-    The first saves a pass through the selector: a third of the latency of an echo on uvloop.
+    Frames sent while a read is being handled are written when its handler returns, all others at the end of the turn.
+    Writing early saves a pass through the selector: a third of the latency of an echo on uvloop.
 
-    It must not reference the loop, which is the weak key that it is stored under.
+    A coalescer must not reference its loop, since the loop is its key in a ``WeakKeyDictionary``.
     """
 
     __slots__ = ("armed", "waiting")
@@ -66,7 +66,7 @@ class WriteCoalescer:
                 connection.flush()
 
     def run(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Run a step, and write at its end what it has sent."""
+        """Call ``step``, and write the frames that it has sent as soon as it returns."""
         was_armed, self.armed = self.armed, True
         try:
             step(*arguments)
@@ -92,7 +92,7 @@ def coalescer_of(loop: asyncio.AbstractEventLoop) -> WriteCoalescer:
 
 logger = logging.getLogger(__name__)
 
-#: Size of one write while more waits: large enough to cost little, small enough to be overtaken soon.
+#: Size of one write while more data is queued: large enough to cost little, small enough to be overtaken soon.
 _PIECE_BYTES = 128 << 10
 #: A sender that can wait does so while more than this is queued.
 _SEND_WINDOW_BYTES = 16 << 20
@@ -164,7 +164,7 @@ class Connection(asyncio.Protocol):
         self._urgent: list[bytes] = []
         self._queued_bytes = 0
         self._urgent_bytes = 0
-        # Without urgent frames that overtook others, which would make a ``SendPosition`` pass too early.
+        # Bytes given to the transport. Overtaking urgent frames are left out, or a ``SendPosition`` would pass early.
         self._written_bytes = 0
         self._queue_limit_bytes = _MAX_SEND_BUFFER_BYTES
         self._coalescer = coalescer_of(self._loop)
@@ -216,7 +216,7 @@ class Connection(asyncio.Protocol):
         self._room_wanted = callback
 
     def begin(self, data: bytes) -> None:
-        """Tell the handler, then take ``data``, which came in one read with the end of the handshake."""
+        """Call ``Handler.opened``. Then handle ``data``, the bytes that followed the handshake in its last read."""
         try:
             self._handler.opened(self)
         except Exception as error:
@@ -227,8 +227,8 @@ class Connection(asyncio.Protocol):
     def send(self, payload: bytes, *, urgent: bool = False) -> bool:
         """Queue one frame. It is written when the running handler returns, or at the end of the loop's turn.
 
-        An ``urgent`` frame overtakes everything queued, if that is more than one piece; also an earlier urgent one that
-        was queued among the others, since less waited then.
+        An ``urgent`` frame overtakes the whole queue if that is longer than one piece, and is queued normally
+        otherwise. So it may also overtake an earlier urgent frame, which found the queue short.
 
         Returns False, and drops the frame, if the connection is closing or its send buffer is full (which closes it).
         True does not promise delivery. Raises FrameTooLarge, with nothing sent, if ``payload`` is above the limit.
@@ -261,7 +261,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def send_now(self, payload: bytes) -> bool:
-        """Write one frame past the empty queue, for a sender that has no others to go with it.
+        """Write one frame at once, bypassing the queue. This is for a sender that has no other frames to send with it.
 
         Returns False, and does nothing, if the frame is large or would have to wait: then ``send`` it.
         """
@@ -539,7 +539,7 @@ class HandshakeTransport(asyncio.Protocol):
         self._fail(RefusalReason.TIMEOUT, error)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, told: bool = False) -> None:
-        """End without a connection. ``told``: a refusal is being sent to the peer, so close only after that."""
+        """End without a connection. If ``told``, a refusal is on its way to the peer, and is sent before closing."""
         self._end()
         if self._transport is not None:
             if told:

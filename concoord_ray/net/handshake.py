@@ -10,13 +10,13 @@ connection takes payloads and returns a ``Step``. Four messages::
 
 A proof is HMAC-SHA256 under the secret of (label, protocol version, connector's identity, listener's identity,
 connector's nonce, listener's nonce, channel binding). The label differs by direction, so a proof cannot be reflected. A
-nonce is 32 random bytes for one handshake, so a proof cannot be replayed. The identities stop its use for another
-incarnation, and the binding, which names the TLS connection, its relay between two TLS connections. Without TLS the
-bytes *after* the handshake are neither secret nor authenticated.
+nonce is 32 random bytes for one handshake, so a proof cannot be replayed. The identities prevent its use for
+another incarnation. The binding names the TLS connection, and prevents a relay between two TLS connections. Without TLS
+the bytes *after* the handshake are neither secret nor authenticated.
 
-Either side may answer ``Refused`` and close. That says only what an unauthenticated peer may know: protocol version,
-Python minor version, that the ensemble is another one, or "unauthorized". Error texts are made by the receiver, never
-taken from the wire. Messages are MessagePack of fixed types; nothing is unpickled here.
+Either side may answer ``Refused`` and close. A refusal says only what an unauthenticated peer may know: protocol
+version, Python minor version, that the ensemble is another one, or "unauthorized". Error texts are made by the
+receiver, never taken from the wire. Messages are MessagePack of fixed types; nothing is unpickled here.
 """
 
 from __future__ import annotations
@@ -125,9 +125,9 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
     ``RAY_TLS_CA_CERT`` has signed.
 
     Deliberate deviation: host names are not checked. Members move between nodes, and certificates made for Ray often do
-    not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). The check would stop a
-    relay that has another certificate of the same CA. The handshake stops it instead: its proofs cover the TLS
-    connection (``channel_binding``), which differs on the two sides of a relay.
+    not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). Checking them would stop
+    a relay that has another certificate of the same CA. The handshake stops such a relay instead: its proofs cover the
+    TLS connection (``channel_binding``), which differs on the two sides of a relay.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
         return None

@@ -1,11 +1,11 @@
 """All connections of one process: those that it dials and keeps open, and those that it has accepted.
 
-The owner names targets and sends to members; ``Links`` chooses the connection. A dialed one is preferred to an accepted
-one, so that each direction between two members has its own.
+The participant names its targets and sends to members; ``Links`` chooses the connection. A dialed one is preferred to
+an accepted one, so that each direction between two members has its own.
 
-A member keeps one connection dialed to this process. If it dials again, the earlier one is closed: the member has lost
-it, perhaps unnoticed here, and would not get what is sent into it. If the network delivers the two in the wrong order,
-the member finds its connection closed and dials once more.
+A member keeps one connection dialed to this process. If it dials again, the earlier connection is closed: the member
+has lost that one, perhaps unnoticed here, and would not get what is sent over it. If the network delivers the two in
+the wrong order, the member finds its connection closed and dials once more.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError, Unauthorized
@@ -83,7 +84,7 @@ _REFUSED_RETRY_S = 10.0
 class Dialer:
     """One connection, dialed again whenever it is lost. For the event loop's thread only.
 
-    It never looks for another address: on ``mismatch`` or ``failed`` its owner finds the new one and calls
+    It never looks for another address: on ``mismatch`` or ``failed`` its user finds the new one and calls
     ``retarget``.
     """
 
@@ -137,7 +138,7 @@ class Dialer:
             return
         self.close()
         self.address, self.expected = address, expected
-        self._task = asyncio.get_running_loop().create_task(self._keep(address, expected))
+        self._task = asyncio.get_running_loop().create_task(self._keep_connected(address, expected))
         self._task.add_done_callback(_log_crash)
 
     def close(self) -> None:
@@ -152,7 +153,7 @@ class Dialer:
             connection.close()
 
     async def wait_closed(self) -> None:
-        """Wait, after ``close``, until every connection has ended, or ``CLOSE_TIMEOUT_S`` is long over."""
+        """Wait, after ``close``, until every connection has ended; for a few times ``CLOSE_TIMEOUT_S`` at most."""
         if self._cancelled:
             await asyncio.wait(self._cancelled, timeout=CLOSE_TIMEOUT_S)
         try:
@@ -160,7 +161,7 @@ class Dialer:
         except asyncio.TimeoutError:
             logger.warning("a connection of %s to %s did not close in time", self._identity, self.address)
 
-    async def _keep(self, address: Address, expected: Member | None) -> None:
+    async def _keep_connected(self, address: Address, expected: Member | None) -> None:
         """Dial, wait until the connection is lost, pause, and dial again."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_MIN_S, _RECONNECT_MAX_S)
@@ -277,7 +278,7 @@ class Target(NamedTuple):
 
 
 class LinksOwner(Protocol):
-    """Callbacks of ``Links`` to its owner, on the event loop."""
+    """Callbacks of ``Links`` to its participant, on the event loop."""
 
     def link_opened(self, member: Member) -> None:
         """Note a new connection with the member; there may be another one."""
@@ -292,8 +293,8 @@ class LinksOwner(Protocol):
         """Note that a connection with the member was closed; there may be another one."""
 
 
-class Links:
-    """All connections of the process, by member. Implements ``connection.Handler``."""
+class Links(Handler):
+    """All connections of the process, by member."""
 
     def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, owner: LinksOwner) -> None:
         self.identity = identity
@@ -307,7 +308,7 @@ class Links:
         self._listener: Listener | None = None
         #: Number of clients and gateways that are connected to this process.
         self._clients = 0
-        #: Connections that are being closed since they were replaced or above the limit. The owner does not know them.
+        #: Connections that are closing because they were replaced, or were over the limit. Their end is not reported.
         self._dismissed: set[Connection] = set()
         self._is_closing = False
 
@@ -360,7 +361,7 @@ class Links:
         return connections is not None and connections[0].send(payload, urgent=urgent)
 
     def send_now(self, to: Member, payload: bytes) -> bool:
-        """Write a frame to a member at once. Returns False, and does nothing, if that takes ``send``."""
+        """Write a frame to a member at once. Returns False, and does nothing, if it must be queued by ``send``."""
         connections = self._open.get(to)
         return connections is not None and connections[0].send_now(payload)
 
@@ -370,7 +371,7 @@ class Links:
         return None if connections is None else connections[0].send_position()
 
     def has_room(self, to: Member) -> bool:
-        """Return whether little waits to be sent to a member. True if it is not connected, since nothing waits then."""
+        """Return whether a member's send queue is short. True if it is not connected, since nothing is queued then."""
         connections = self._open.get(to)
         return connections is None or connections[0].has_room
 
@@ -412,10 +413,9 @@ class Links:
         if self._listener is not None:
             await self._listener.close()
 
-    # connection.Handler
-
+    @override
     def opened(self, connection: Connection) -> None:
-        """See ``Handler``. A client above ``max_client_connections`` is disconnected; it retries by itself."""
+        """Add the connection. A client above ``max_client_connections`` is disconnected; it retries by itself."""
         member = connection.peer.member
         if not connection.dialed:
             self._replace_accepted(member)
@@ -429,19 +429,19 @@ class Links:
         connections.insert(0 if connection.dialed else len(connections), connection)
         self._owner.link_opened(member)
 
+    @override
     def received(self, connection: Connection, payloads: list[bytes]) -> None:
-        """See ``Handler``."""
         self._owner.link_received(connection.peer.member, payloads)
 
+    @override
     def closed(self, connection: Connection, error: Exception | None) -> None:
-        """See ``Handler``."""
         if connection in self._dismissed:
             self._dismissed.discard(connection)
         else:
             self._remove(connection)
 
     def _replace_accepted(self, member: Member) -> None:
-        """Close what the member had dialed before, since it has dialed again. The owner is told first."""
+        """Close the connections that the member had dialed before this one. The participant is told first."""
         for connection in [each for each in self._open.get(member, ()) if not each.dialed]:
             self._remove(connection)
             self._dismiss(connection)
@@ -463,7 +463,7 @@ class Links:
 _BACKLOG = 1024
 _LOG_INTERVAL_S = 1.0
 _MAX_HANDSHAKES = 128
-#: The time for a handshake that every peer gets, however many wait.
+#: A handshake that is younger than this is never closed to make room for another.
 _PATIENCE_S = 0.5
 #: Pause after a failed accept, most often for want of file descriptors.
 _ACCEPT_PAUSE_S = 0.5
@@ -487,9 +487,9 @@ class Listener:
     """Accepts connections on one socket, and authenticates their peers. ``start`` opens it, ``async with`` closes it.
 
     At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
-    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest is closed if it has had time enough, else the new one:
-    thousands of silent connections keep nobody out. Refusals are logged at most once a second, with counts, so that
-    strangers cannot fill the disk.
+    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has had ``_PATIENCE_S``;
+    otherwise the new connection is. So thousands of silent connections keep nobody out. Refusals are logged at most
+    once a second, with counts, so that strangers cannot fill the disk.
     """
 
     def __init__(
@@ -511,7 +511,7 @@ class Listener:
         self._socket: socket.socket | None = None
         self._pause: asyncio.TimerHandle | None = None  # until accepting resumes
         #: Handshakes in flight, with their start times, the oldest first.
-        self._strangers: dict[HandshakeTransport, float] = {}
+        self._handshakes: dict[HandshakeTransport, float] = {}
         self._connecting: set[asyncio.Task[None]] = set()
         self._connections: set[Connection] = set()
         self._accepted = 0
@@ -533,7 +533,7 @@ class Listener:
             refused=self.refused,
             refused_by_reason=dict(self._refused),
             open=len(self._connections),
-            unauthenticated=len(self._strangers),
+            unauthenticated=len(self._handshakes),
         )
 
     async def __aenter__(self) -> Listener:
@@ -569,7 +569,7 @@ class Listener:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
             self._socket = None
-        for stranger in list(self._strangers):
+        for stranger in list(self._handshakes):
             stranger.abandon(RefusalReason.LEFT, ConcoordError("the listener closed."))
         for task in self._connecting:
             task.cancel()
@@ -577,7 +577,7 @@ class Listener:
             connection.close()
         if self._connecting:  # Their sockets are closed in later turns of the loop.
             await asyncio.wait(self._connecting, timeout=CLOSE_TIMEOUT_S)
-        # Connections abort themselves after CLOSE_TIMEOUT_S; the second one is for the loop to report it.
+        # Connections abort themselves after CLOSE_TIMEOUT_S. Wait twice as long, so that the loop can report that.
         try:
             await asyncio.wait_for(self._idle.wait(), 2 * CLOSE_TIMEOUT_S)
         except asyncio.TimeoutError:
@@ -609,9 +609,9 @@ class Listener:
 
     def _has_room(self) -> bool:
         """Return whether one more handshake may begin, after closing the oldest if it has had its time."""
-        if len(self._strangers) < _MAX_HANDSHAKES:
+        if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
-        first, since_s = next(iter(self._strangers.items()))
+        first, since_s = next(iter(self._handshakes.items()))
         if asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
             return False
         first.abandon(RefusalReason.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
@@ -621,7 +621,7 @@ class Listener:
         name = _name(accepted)
 
         def settled(outcome: HandshakeOutcome) -> None:
-            del self._strangers[stranger]
+            del self._handshakes[stranger]
             if outcome.connection is not None:
                 self._accepted += 1
                 self._connections.add(outcome.connection)
@@ -630,7 +630,7 @@ class Listener:
             self._note_idle()
 
         stranger = HandshakeTransport(self._handshake, self._max_frame_bytes, self._handler, settled, self._gone)
-        self._strangers[stranger] = asyncio.get_running_loop().time()
+        self._handshakes[stranger] = asyncio.get_running_loop().time()
         self._idle.clear()
         task = asyncio.get_running_loop().create_task(self._connect(accepted, stranger))
         self._connecting.add(task)
@@ -663,7 +663,7 @@ class Listener:
         self._note_idle()
 
     def _note_idle(self) -> None:
-        if not self._connections and not self._strangers:
+        if not self._connections and not self._handshakes:
             self._idle.set()
 
     def _count(self, reason: RefusalReason, stranger: Address | None, error: Exception | None) -> None:

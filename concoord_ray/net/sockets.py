@@ -17,9 +17,7 @@ from typing import Any
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address, checked_port
 
-# The event loop for threads of this package: uvloop's where it is installed. Ray's async actors use it by themselves.
-
-
+# This package's threads use uvloop's event loop where it is installed. Ray's async actors use it by themselves.
 uvloop: ModuleType | None
 try:
     import uvloop
