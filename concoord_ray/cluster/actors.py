@@ -27,12 +27,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 from typing_extensions import override
 
 from concoord_ray.cluster import records
-from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageError
-from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
@@ -274,9 +272,15 @@ class RoleActor:
 
     Ray does not restart an actor whose constructor has raised. So when a role cannot start, usually because of its
     disk, the constructor returns, the actor tries again in the background, and ``describe`` returns the reason.
+
+    Every caller imports this module, since it asks the registry's actor for addresses. So the methods import for
+    themselves what only a member needs.
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
+        from concoord_ray.cluster.monitoring import EventRecorder  # noqa: PLC0415
+        from concoord_ray.logs import ProcessLog  # noqa: PLC0415
+
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
@@ -304,6 +308,8 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, host))
 
     async def _start(self, boot: Boot, host: HostInfo) -> bool:
+        from concoord_ray.cluster.monitoring import Exporter  # noqa: PLC0415
+
         try:
             role = _class_of(boot.role)(boot, host, self._discovery)
             await role.start()

@@ -30,7 +30,6 @@ import secrets
 import socket
 import ssl
 import sys
-from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, NamedTuple, Protocol, Union
 
@@ -92,7 +91,7 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str, default_port: int) -> Address:
         """Parse "host:port", "host", "[::1]:port" or "::1". Raises ConfigurationError for anything else."""
-        found = _ADDRESS.fullmatch(text.strip())
+        found = re.fullmatch(_ADDRESS, text.strip())
         port = default_port if found is None or found["port"] is None else int(found["port"])
         v6 = found and (found["v6"] or found["bare"])
         if found is None or port > _MAX_PORT or (v6 and not _is_v6(v6)):
@@ -108,7 +107,8 @@ def _is_v6(host: str) -> bool:
     return True
 
 
-_ADDRESS = re.compile(
+#: Compiled at its first use: that takes milliseconds, and most processes never parse an address.
+_ADDRESS = (
     r"(?P<bare>[0-9A-Fa-f]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*)"
     r"|(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w-]{1,63}(?:\.[\w-]{1,63})*\.?))(?::(?P<port>[0-9]{1,5}))?"
 )
@@ -248,8 +248,7 @@ class Refused(_HandshakeMessage, frozen=True, tag="concoord.refused"):
     python: str = PYTHON_MINOR
 
 
-@dataclass(frozen=True, slots=True)
-class Step:
+class Step(msgspec.Struct, frozen=True):
     """The result of one received payload. At most one of ``peer`` and ``error`` is set; then the handshake is over."""
 
     reply: bytes | None = None  # payload to send, also before closing on an error

@@ -19,7 +19,6 @@ from typing import Protocol
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.disk.files import directory_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
@@ -46,6 +45,8 @@ class Boot(msgspec.Struct, frozen=True):
 
     def data_directory(self) -> Path:
         """Return the directory for this member's data on its node's disk."""
+        from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
+
         return directory_of(self.config.storage, self.name, self.ensemble) / f"{self.role}-{self.index}"
 
 

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.disk.files import is_locked, locked_by_others
 from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, LinksOwner, Target
@@ -107,6 +106,8 @@ async def begin_again_if_free(participant: Participant, mine: Path, has_begun: C
     (``disk.files``). Usually a majority of the others adds such a member to the view. But if all members began without
     their data, there is no such majority, and they need the data in the directories that were in use.
     """
+    from concoord_ray.disk.files import is_locked, locked_by_others  # noqa: PLC0415  # Clients need no disk.
+
     busy = await asyncio.to_thread(locked_by_others, participant.boot.data_directory(), mine)
     while busy and not has_begun():
         await asyncio.sleep(_LOOK_EVERY_S)

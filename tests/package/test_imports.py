@@ -1,0 +1,55 @@
+"""Each kind of process loads only its own part of the package.
+
+The linter checks the imports that are written down. These tests look at what a fresh process has really loaded.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from tests.package.test_house import ROOT
+
+
+def loaded_by(*modules: str) -> set[str]:
+    """Import modules of the package in a new process, and return the names of all modules that it has then."""
+    program = f"import sys, {', '.join(f'concoord_ray.{module}' for module in modules)}; print(*sys.modules)"
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    return set(subprocess.check_output([sys.executable, "-c", program], env=environment, text=True, timeout=60).split())
+
+
+def folders_of(loaded: set[str]) -> set[str]:
+    """Return the package's folders among loaded modules."""
+    names = {name.split(".")[1] for name in loaded if name.startswith("concoord_ray.")}
+    return {name for name in names if (ROOT / "concoord_ray" / name).is_dir()}
+
+
+def test_a_caller_loads_nothing_that_only_members_need() -> None:
+    """A Ray worker pays for these imports in its first call, when it unpickles a handle."""
+    loaded = loaded_by("api.handle")
+    assert folders_of(loaded) == {
+        "api",
+        "client",
+        "cluster",
+        "net",
+        "paxos",
+        "pickling",
+        "protocol",
+        "roles",
+        "runtime",
+    }
+    of_members = ("cluster.monitoring", "logs", "paxos.acceptor", "paxos.leader", "roles.metrics", "roles.replica")
+    of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler")
+    assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers)}
+
+
+def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
+    loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
+    assert folders_of(loaded) == {"cluster", "disk", "net", "paxos", "protocol", "roles", "serving"}
+
+
+def test_an_executor_loads_neither_ray_nor_connections() -> None:
+    loaded = loaded_by("executor.process")
+    assert folders_of(loaded) == {"executor", "machine", "net", "paxos", "pickling", "protocol", "runtime", "store"}
+    assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.net.connection"}
