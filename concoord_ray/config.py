@@ -70,7 +70,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Time without a leader before a call fails with QuorumLost.
     quorum_timeout_s: float = 15.0
     #: Timeout for cancelling a call whose own timeout is over; after it the call ends with OutcomeUnknown.
-    cancel_timeout_s: float = msgspec.field(default=3.0, name="withdrawal_grace_s")  # Its name in stored data.
+    cancel_timeout_s: float = 3.0
     #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
     method_timeout_s: float = 30.0
 
@@ -92,7 +92,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Commands wait while the part of the log that some replica still needs is longer than this.
     max_log_bytes: int = 256 << 20
     #: Slots between comparisons of the replicas' states, which find methods that are not deterministic.
-    digest_interval_slots: int = msgspec.field(default=1000, name="checkpoint_interval_slots")  # As stored.
+    digest_interval_slots: int = 1000
 
     # The replicated state. Beyond these limits new calls fail with Overloaded.
     #: Processes that use the ensemble at once.

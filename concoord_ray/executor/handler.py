@@ -11,7 +11,7 @@ from concoord_ray.config import Config
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
+from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultKind, Verdict, decode_batch
 from concoord_ray.protocol.jobs import (
     PIECE_BYTES,
     Execute,
@@ -37,7 +37,7 @@ class RequestHandler:
     """Handles all requests but ``Fork``, on one executor. The simulator runs it without a process."""
 
     def __init__(self, ensemble: str, config: Config, generation: int) -> None:
-        self.executor = StateMachine(ensemble, config, generation=generation)
+        self.machine = StateMachine(ensemble, config, generation=generation)
         self._pieces: list[bytes] = []
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
@@ -55,22 +55,24 @@ class RequestHandler:
             respond(RequestFailed(_fault_of(error)))
 
     def _execute(self, job: Execute) -> Executed:
-        executor, applied, until_s = self.executor, None, time.monotonic() + _JOB_S
+        machine, applied = self.machine, None
+        state = machine.calls.state
         replies: list[Reply | None] = []
-        end = executor.next_slot + len(job.values)
+        end = state.next_slot + len(job.values)
         if job.keeps_garbage:
             gc.freeze()
             gc.disable()
-        for value in job.values:
-            executor.apply_batch(executor.next_slot, decode_batch(value), job.verdicts)
-            if executor.next_slot < end and time.monotonic() > until_s:
-                break
         if job.values:
-            applied = executor.take_applied()
+            until_s = time.monotonic() + _JOB_S
+            for value in job.values:
+                machine.apply_batch(state.next_slot, decode_batch(value), job.verdicts)
+                if state.next_slot < end and time.monotonic() > until_s:
+                    break
+            applied = machine.take_applied()
         MARKER.slot = OUTSIDE_LOG
-        if executor.next_slot == end:
+        if job.reads and state.next_slot == end:
             for MARKER.entry, reading in enumerate(job.reads):
-                replies.append(executor.read(reading.entry, reading.since_slot))
+                replies.append(machine.read(reading.entry, reading.since_slot))
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
@@ -79,19 +81,19 @@ class RequestHandler:
 
     def _restore(self, request: Restore) -> Executed:
         data, self._pieces = ChunkedBytes(self._pieces), []
-        self.executor.restore(data, request.skip)
+        self.machine.restore(data, request.skip)
         # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
         # cycle among these objects is never collected.
         gc.freeze()
-        return Executed(self.executor.take_applied(), [])
+        return Executed(self.machine.take_applied(), [])
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
-        executor = self.executor
-        omitted = [each.object_id for each in executor.quarantined if each.object_id in request.unsavable]
-        data = executor.snapshot(executor.stop_sign, omitted)
+        machine = self.machine
+        omitted = [each.object_id for each in machine.quarantined if each.object_id in request.unsavable]
+        data = machine.snapshot(machine.state.stop_sign, omitted)
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
-        respond(Saved(executor.next_slot, omitted))
+        respond(Saved(machine.next_slot, omitted))
 
 
 def _fault_of(error: BaseException) -> Verdict:
@@ -99,7 +101,8 @@ def _fault_of(error: BaseException) -> Verdict:
     if type(error) is CannotExecute:
         return error.fault
     if type(error) is SnapshotFailed:
-        return Verdict((error.object_id,) if error.object_id else (), "__getstate__", str(error))
+        objects = (error.object_id,) if error.object_id else ()
+        return Verdict(objects, "__getstate__", str(error), kind=FaultKind.PICKLING)
     if type(error) is SnapshotUnusable:
         return Verdict((), "", str(error))
     at = MARKER.position()

@@ -1,1 +1,14 @@
-"""The replicated state machine. It executes decided slots in order, and runs only in executor processes."""
+"""The replicated state machine. It executes decided slots in order, and runs only in executor processes.
+
+Each module imports only from those below it:
+
+- ``state_machine``: executes slots, and passes each command to its handler.
+- ``reads``: answers reads, which do not enter the log.
+- ``lifecycle``: creates, upgrades and deletes objects.
+- ``quarantine``: applies the verdicts on faulty user code.
+- ``freezing``: stops a group of objects from running any code, and lets it run again.
+- ``snapshot``: turns the state into bytes, and back.
+- ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
+- ``state``: declares the state that all of these work on.
+- ``reply_digests``: sums up replies, so that replicas can compare them.
+"""

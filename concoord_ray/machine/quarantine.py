@@ -1,25 +1,28 @@
 """Quarantine: apply the verdicts in the log to the replicated state, and resume objects (Rules R21 and R22).
 
-A verdict freezes the groups of its objects just before the entry at fault. If refusing that entry is enough, because
-it only creates, upgrades or resumes an object, or brings a class that is not installed, nothing is frozen.
+A verdict freezes the groups of its objects just before the entry at fault. Nothing is frozen if it is enough to refuse
+that entry: if it only creates, upgrades or resumes an object, or brings a class that is not installed.
 
-A fault may also appear when the log is *replayed*, after a library has changed for example. The calls that it stops
-were answered long ago. They are kept as an **incident**: a snapshot from before the first fault, and the log up to the
-last slot that may have been answered. Resuming replays that log on a scratch executor, with its timers, sessions and
-cancellations, and takes the objects from there.
+A fault may also appear when the log is *replayed*, for example after a library has changed. The calls that this fault
+stops were answered long ago, and must not be lost. These **kept calls** are stored in an **incident**: a snapshot from
+before the first fault, and the log up to the last slot that may have been answered. Resuming an object replays that log
+in a scratch state machine, with the timers, sessions and cancellations of that time, and copies the object from there.
 """
 
 from __future__ import annotations
 
 import pickletools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.errors import OutcomeUnknown, Quarantined
+from concoord_ray.machine import snapshot
+from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.freezing import adopt, freeze, is_frozen, thaw
+from concoord_ray.machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
@@ -30,6 +33,7 @@ from concoord_ray.protocol.commands import (
     Create,
     DiscardCalls,
     Entry,
+    FaultKind,
     ObjectInfo,
     Quarantine,
     Resume,
@@ -39,14 +43,12 @@ from concoord_ray.protocol.commands import (
     has_raised,
 )
 from concoord_ray.protocol.marker import MARKER, mark
+from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.introspection import told
 from concoord_ray.store.groups import owner_of
 from concoord_ray.store.sessions import Answer
-from concoord_ray.store.table import raised, refuse
-
-if TYPE_CHECKING:
-    from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, value
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
@@ -59,101 +61,98 @@ _never_finalized: list[Any] = []
 
 
 class CannotExecute(Exception):
-    """A fault that is no answer: this replica lacks code or data that others may have, or a timer has raised."""
+    """A fault that stops the slot, since it cannot be sent to a caller as an answer.
+
+    Either this replica lacks code or data that other replicas may have, or a timer, which has no caller, has raised.
+    """
 
     def __init__(self, fault: Verdict) -> None:
         super().__init__(fault.cause)
         self.fault = fault
 
 
-class _Case(msgspec.Struct, array_like=True):
-    """The reason why one object is quarantined."""
+class Scratch(Protocol):
+    """A second state machine, in which an incident is replayed."""
 
-    #: Without its objects, which may be many.
-    verdict: Verdict
-    #: The key of the incident that keeps calls for it, 0 if none does; and how many.
-    incident: int = 0
-    calls: int = 0
-    #: Objects that share state, or meet in kept calls, have the same number here, and are resumed together.
-    component: int = 0
+    calls: Calls
 
+    def apply_batch(self, slot: int, batch: Batch, verdicts: Sequence[Verdict]) -> None:
+        """Execute one slot."""
 
-class _Incident(msgspec.Struct, array_like=True):
-    """A part of the log that could not be replayed for some objects, and the state before it."""
-
-    snapshot: bytes
-    batches: list[Batch] = []
-    verdicts: list[Verdict] = []
-
-
-class _StoredQuarantines(msgspec.Struct, array_like=True):
-    """The part of a snapshot that this module owns."""
-
-    cases: dict[int, _Case] = {}
-    #: By ``Verdict.answered_below``, the slot at which they end.
-    incidents: dict[int, _Incident] = {}
-    #: Verdicts that were applied, until the slot that carries them.
-    applied: list[Verdict] = []
+    def take_applied(self) -> Applied:
+        """Return the results of the slots applied since the last call."""
 
 
 class Quarantines:
-    """The quarantined objects of one executor."""
+    """Quarantines the objects of one state machine, and resumes them."""
 
-    def __init__(self, executor: StateMachine, stored: bytes = b"") -> None:
-        self._executor = executor
-        self._state = msgspec.msgpack.decode(stored, type=_StoredQuarantines) if stored else _StoredQuarantines()
-        #: Verdicts that were applied, until the slot that carries them. Meanwhile each slot needs ``begin_slot``.
-        self.pending = self._state.applied
+    def __init__(self, calls: Calls, new_scratch: Callable[[bytes, Collection[int]], Scratch]) -> None:
+        """``new_scratch`` restores a snapshot in a new state machine, without loading the given objects."""
+        self._calls = calls
+        self._new_scratch = new_scratch
+        #: Set by ``enforce`` for the next entry: its answer if a verdict refuses it, and the verdict on its
+        #: constructor.
         self._refusal: Answer | None = None
         self._creation_at_fault: Verdict | None = None
 
-    def stored(self) -> bytes:
-        """Return the state for a snapshot."""
-        return msgspec.msgpack.encode(self._state) if self._state != _StoredQuarantines() else b""
+    @property
+    def _state(self) -> QuarantineState:
+        return self._calls.state.quarantines
+
+    @property
+    def _objects(self) -> ObjectTable:
+        return self._calls.state.objects
 
     def listed(self) -> tuple[Quarantine, ...]:
         """Return the quarantined objects."""
-        found = ((self._executor.objects.info(each), case) for each, case in self._state.cases.items())
+        found = ((self._objects.info(each), case) for each, case in self._state.cases.items())
         return tuple(_described(info, case.verdict) for info, case in found if info is not None)
 
     def has_kept_calls(self, object_id: int) -> bool:
-        """Return whether calls are kept for an object. These may store it in another, so it must not be collected."""
+        """Return whether an object has kept calls. It must not be collected then: they may store it in another."""
         case = self._state.cases.get(object_id)
         return case is not None and case.incident != 0
 
-    def tidy(self) -> bool:
-        """Forget objects that are deleted or thawed, and incidents that no object needs. Returns whether any were."""
-        state, executor = self._state, self._executor
-        ended = {each for each in state.cases if not (executor.objects.info(each) and executor.is_frozen(each))}
+    def tidy(self) -> None:
+        """Forget the cases of objects that are deleted or thawed, and the incidents that no object needs."""
+        state = self._state
+        ended = {each for each in state.cases if not (self._objects.info(each) and is_frozen(self._calls, each))}
         waiting = {case.component for each, case in state.cases.items() if case.incident and each not in ended}
         for each in ended:
-            if state.cases[each].component not in waiting:  # Else the others' kept calls still need its part in them.
+            if state.cases[each].component not in waiting:  # Otherwise other objects' kept calls still involve it.
                 del state.cases[each]
         needed = {case.incident for case in state.cases.values()}
-        state.incidents = {key: each for key, each in state.incidents.items() if key in needed or self._records(key)}
-        return bool(ended)
+        state.incidents = {
+            key: each for key, each in state.incidents.items() if key in needed or self._is_recording(key)
+        }
+        if ended:
+            self._calls.applied.quarantined = self.listed()
 
     # Verdicts.
 
     def begin_slot(self, batch: Batch, verdicts: Sequence[Verdict]) -> None:
-        """Record a slot, with the verdicts on it, in the incidents that it belongs to."""
+        """Add a slot, and the verdicts about it, to the incidents that cover it. Begin or end incidents there."""
         incidents = self._state.incidents
         for verdict in verdicts:
             if verdict.keeps_calls and verdict.answered_below not in incidents:
-                incidents[verdict.answered_below] = _Incident(self._snapshot(verdicts))
-        for key in filter(self._records, incidents):
+                incidents[verdict.answered_below] = Incident(self._snapshot(verdicts))
+        for key in filter(self._is_recording, incidents):
             incidents[key].batches.append(replace(batch, verdicts=()))
             incidents[key].verdicts += verdicts
-        if self._executor.next_slot in incidents:
-            self._close(self._executor.next_slot)
-        self.pending += verdicts
+        if self._calls.state.next_slot in incidents:
+            self._close(self._calls.state.next_slot)
+        self._state.pending += verdicts
 
     def end_slot(self, logged: Iterable[Verdict]) -> bool:
-        """Settle the verdicts that a slot carries. Returns whether one came too late, and only holds from now on."""
+        """Handle the verdicts that this slot carries. Returns whether one of them came too late.
+
+        Most were applied at the slot of their fault, and stop being pending now. A verdict is too late if this replica
+        did not know it at that slot. Such a verdict is applied now, to the present state.
+        """
         is_late = False
         for verdict in logged:
-            if verdict in self.pending:
-                self.pending.remove(verdict)
+            if verdict in self._state.pending:
+                self._state.pending.remove(verdict)
             else:
                 is_late = True
                 cause = f"{verdict.cause} on other replicas; this state has the calls that they refused"
@@ -161,8 +160,8 @@ class Quarantines:
         return is_late
 
     def enforce(self, verdicts: Iterable[Verdict], entry: Entry | None) -> None:
-        """Apply the verdicts on the next entry; without one, on the timers or the digests of a slot."""
-        objects, self._refusal, self._creation_at_fault = self._executor.objects, None, None
+        """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests."""
+        objects, self._refusal, self._creation_at_fault = self._objects, None, None
         for verdict in verdicts:
             command = None if entry is None else _command_of(entry)
             if isinstance(command, Create) and verdict.objects == (objects.next_id,):
@@ -178,12 +177,12 @@ class Quarantines:
                 self._refusal = _refusal(verdict, command)
 
     def intercept(self, command: Command) -> Answer | None:
-        """Return the answer to a command that a verdict refuses, or that an incident keeps; else None."""
-        objects, verdict = self._executor.objects, self._creation_at_fault
+        """Return the answer to a command that a verdict refuses, or that becomes a kept call. Otherwise return None."""
+        objects, verdict = self._objects, self._creation_at_fault
         if verdict is not None and not verdict.keeps_calls:
             objects.next_id += 1
             return _refusal(verdict, command)
-        if self._refusal is not None or not any(map(self._records, self._state.incidents)):
+        if self._refusal is not None or not any(map(self._is_recording, self._state.incidents)):
             return self._refusal
         if not isinstance(command, (Create, *_ON_OBJECT)) or (
             type(command) is Create and objects.find(command.name or "")
@@ -191,52 +190,52 @@ class Quarantines:
             return None
         involved = [*_handles_in(command), *([] if isinstance(command, Create) else [command.object_id])]
         cases = self._state.cases
-        kept = [cases[each] for each in involved if each in cases and self._records(cases[each].incident)]
+        kept = [cases[each] for each in involved if each in cases and self._is_recording(cases[each].incident)]
         if verdict is None and not kept:
             return None
         if isinstance(command, Create):
             involved.append(objects.reserve(command))
         elif isinstance(command, Construct):
-            objects.next_id += 1  # As when it ran: later objects must get the ids that their handles have.
+            objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
         self._keep_call([each for each in involved if objects.info(each)], verdict or kept[0].verdict)
         return refuse(_KEPT)
 
     def _quarantine(self, object_id: int, verdict: Verdict) -> None:
-        executor, cases = self._executor, self._state.cases
-        members = executor.objects.group_of(object_id)
-        records = [record for each in members if (record := executor.objects.record(each))]
-        if verdict.method == "__del__" or not members:
+        cases = self._state.cases
+        members = self._objects.group_of(object_id)
+        records = [record for each in members if (record := self._objects.record(each))]
+        if verdict.kind is FaultKind.FINALIZER or not members:
             _never_finalized.extend(record.instance for record in records)
-            _never_finalized.extend(target for target in executor.inbound.all() if owner_of(target) == object_id)
+            _never_finalized.extend(target for target in self._calls.inbound.all() if owner_of(target) == object_id)
         known = cases.get(members[0]) if members else None
-        if not members or (known is not None and (self._records(known.incident) or not verdict.keeps_calls)):
+        if not members or (known is not None and (self._is_recording(known.incident) or not verdict.keeps_calls)):
             return
         incident = verdict.answered_below if verdict.keeps_calls else 0
         for each in members:
-            cases[each] = _Case(replace(verdict, objects=()), incident, component=members[0])
-        info = executor.objects.info(object_id) or records[0].info
-        executor.freeze(object_id, refuse(_error(info, verdict, len(members) - 1)))
+            cases[each] = QuarantineCase(replace(verdict, objects=()), incident, component=members[0])
+        info = self._objects.info(object_id) or records[0].info
+        freeze(self._calls, object_id, refuse(_error(info, verdict, len(members) - 1)))
 
     # Incidents.
 
-    def _records(self, incident: int) -> bool:
-        return self._executor.next_slot < incident
+    def _is_recording(self, incident: int) -> bool:
+        return self._calls.state.next_slot < incident
 
     def _snapshot(self, verdicts: Sequence[Verdict]) -> bytes:
-        """Take a snapshot without the objects that cannot be in one."""
+        """Take a snapshot without the objects that cannot be pickled."""
         blamed = [(each, verdict) for verdict in verdicts for each in verdict.objects]
         blamed += ((each, case.verdict) for each, case in self._state.cases.items())
-        omit = {each for each, verdict in blamed if verdict.method == "__getstate__"}
+        omit = {each for each, verdict in blamed if verdict.kind is FaultKind.PICKLING}
         while True:
             try:
-                return bytes(self._executor.snapshot(omit=omit))
+                return bytes(snapshot.write(self._calls.state, self._calls, omit=omit))
             except SnapshotFailed as error:
                 if error.object_id is None or error.object_id in omit:
                     raise
                 omit.add(error.object_id)
 
     def _keep_call(self, involved: Sequence[int], verdict: Verdict) -> None:
-        """Count a kept call. It may have changed every object that it names, so all of them wait for it."""
+        """Count a kept call. It may have changed every object that it names, so all of them join one component."""
         cases = self._state.cases
         for each in involved:
             self._quarantine(each, verdict)
@@ -247,7 +246,7 @@ class Quarantines:
                 case.component = min(components)
 
     def _close(self, incident: int) -> None:
-        """End the recording of an incident. Objects that have missed no call do not need it."""
+        """End the recording of an incident, and detach it from the objects that have no kept calls in it."""
         cases = [case for case in self._state.cases.values() if case.incident == incident]
         called = {case.component for case in cases if case.calls}
         for case in cases:
@@ -255,22 +254,26 @@ class Quarantines:
                 case.incident = 0
         self.tidy()
 
-    def _component(self, object_id: int) -> dict[int, _Case]:
+    def _component(self, object_id: int) -> dict[int, QuarantineCase]:
         cases = self._state.cases
         own = cases.get(object_id)
         return {} if own is None else {each: case for each, case in cases.items() if case.component == own.component}
 
-    # Ways out.
+    # Ending a quarantine.
 
-    def resume(self, object_id: int) -> None:
-        """Execute the kept calls of an object and thaw it, with its component. Raises CannotExecute."""
+    def resume(self, object_id: int) -> Answer:
+        """Execute the kept calls of an object and of its component, and thaw them all. Raises CannotExecute."""
+        if self._objects.info(object_id) is None:
+            return no_such_id(object_id)
         self.catch_up(object_id)
         for each in self._component(object_id):
             try:
                 with MARKER.blaming(object_id):
-                    self._executor.thaw(each)
+                    thaw(self._calls, each)
             except Exception as error:  # Whatever unpickling raises.
-                raise _cannot(object_id, "unpickling", f"failed: {told(error)}") from error
+                raise _cannot(object_id, FaultKind.UNPICKLING, "unpickling", f"failed: {told(error)}") from error
+        self.tidy()
+        return value(None)
 
     def discard_calls(self, object_id: int) -> int:
         """Drop the kept calls of an object and its component, and return their number."""
@@ -292,61 +295,64 @@ class Quarantines:
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
             why = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {told(error)}"
-            raise _cannot(object_id, f"replaying {count} answered calls", why) from error
+            raise _cannot(object_id, FaultKind.REPLAY, f"replaying {count} answered calls", why) from error
         self.discard_calls(object_id)
 
-    def _replay(self, key: int, component: dict[int, _Case]) -> None:
-        executor, incident = self._executor, self._state.incidents[key]
+    def _replay(self, key: int, component: dict[int, QuarantineCase]) -> None:
+        incident = self._state.incidents[key]
         verdicts = []
         for verdict in incident.verdicts:
             if verdict.answered_below != key or not verdict.keeps_calls:
                 verdicts.append(verdict)
             elif others := tuple(each for each in verdict.objects if each not in component):
                 verdicts.append(replace(verdict, objects=others))
-        unreadable = {each for each, case in self._state.cases.items() if case.verdict.method == "unpickling"}
-        scratch = executor.scratch(incident.snapshot, skip=unreadable - component.keys())
-        for each in scratch.unreadable.keys() - component.keys():
-            scratch.freeze(each, refuse(_KEPT))
+        unreadable = {each for each, case in self._state.cases.items() if case.verdict.kind is FaultKind.UNPICKLING}
+        scratch = self._new_scratch(incident.snapshot, unreadable - component.keys())
+        replayed = scratch.calls.state
+        for each in replayed.unreadable.keys() - component.keys():
+            freeze(scratch.calls, each, refuse(_KEPT))
         batches = incident.batches
         for index, batch in enumerate(batches):
-            scratch.apply_batch(scratch.next_slot, batch, verdicts)
+            scratch.apply_batch(replayed.next_slot, batch, verdicts)
             for fault in scratch.take_applied().raised:
                 if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
                     raise CannotExecute(fault)
-        existing = set(filter(executor.objects.info, component))
+        existing = set(filter(self._objects.info, component))
         for each in sorted(
-            {min(existing.intersection(scratch.objects.group_of(each)), default=each) for each in existing}
+            {min(existing.intersection(replayed.objects.group_of(each)), default=each) for each in existing}
         ):
-            info = executor.objects.info(each)
+            info = self._objects.info(each)
             assert info is not None
-            scratch.freeze(each, refuse(_error(info, component[each].verdict, len(component) - 1)))
-            executor.adopt(scratch, each)
+            freeze(scratch.calls, each, refuse(_error(info, component[each].verdict, len(component) - 1)))
+            adopt(self._calls, scratch.calls, each)
 
 
-def _cannot(object_id: int, method: str, cause: str) -> CannotExecute:
-    mark(object_id, method)
+def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:
+    mark(object_id, method, kind)
     return CannotExecute(MARKER.position().fault(cause, is_missing_code=True))
 
 
-def unreadable_fault(executor: StateMachine) -> CannotExecute:
-    """Return the fault of the first object that a snapshot could not restore, and of all with the same reason."""
-    reasons = executor.unreadable
+def unreadable_fault(state: ReplicatedState) -> CannotExecute:
+    """Return a fault that names the first unreadable object, and all that are unreadable for the same reason."""
+    reasons = state.unreadable
     first, reason = next(iter(reasons.items()))
-    info = executor.objects.info(first)
-    fault = _cannot(first, "unpickling", f"failed: {reason}" + (f", for {named(info)}" if info else "")).fault
+    info = state.objects.info(first)
+    fault = _cannot(
+        first, FaultKind.UNPICKLING, "unpickling", f"failed: {reason}" + (f", for {named(info)}" if info else "")
+    ).fault
     return CannotExecute(replace(fault, objects=tuple(each for each in reasons if reasons[each] == reason)))
 
 
 def _command_of(entry: Entry) -> Command | None:
     try:
         command: Command = decode_command(entry.command)
-    except (ValueError, RecursionError):  # The executor refuses it.
+    except (ValueError, RecursionError):  # The state machine refuses it.
         return None
     return command
 
 
 def _handles_in(command: Command) -> Iterator[int]:
-    """Yield the ids of the objects among a command's arguments, without unpickling these."""
+    """Yield the ids of the objects among a command's arguments, without unpickling the arguments."""
     for pickled in (getattr(command, "args", b""), *getattr(command, "values", ())):
         try:
             if values.plain_arguments(pickled) is not None:
@@ -385,9 +391,9 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
 
 
 def _refusal(verdict: Verdict, command: Command | None) -> Answer:
-    """Return the answer to a command at fault that has changed nothing."""
+    """Return the answer to a command that a verdict refuses without quarantining anything."""
     text = f"{verdict.method} {verdict.cause.rstrip('.')}."
-    if isinstance(command, Resume) or verdict.method.startswith("replaying"):
+    if isinstance(command, Resume) or verdict.kind is FaultKind.REPLAY:
         return refuse(
             Quarantined(
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "

@@ -10,45 +10,46 @@ import re
 import zlib
 from typing import Any
 
+import msgspec
+
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.results import ReplyDigest
 from concoord_ray.runtime.introspection import type_name
 
-#: Budget, in nodes, of the digest of a result that is not a plain value, or of an exception's arguments.
+#: The digest of a result, or of an exception's arguments, covers at most this many of the values in it.
 REPLY_NODES = 64
-#: Reads the attribute itself, past whatever a user's class puts in its place.
+#: Reads an exception's real ``args``, even if a user's class overrides that attribute.
 _ARGS: Any = vars(BaseException)["args"]
 _ADDRESS = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 
 
-class ReplyDigests:
-    """Running digests of the replies of up to ``limit`` methods; all other methods share one."""
+class ReplyDigests(msgspec.Struct, array_like=True):
+    """A running digest for each method of each object, up to ``limit`` of them. All further methods share one."""
 
-    def __init__(self, limit: int = 4096) -> None:
-        self._limit = limit
-        #: By class, method and object. Keys from snapshots of format 6 have no object.
-        self._running: dict[tuple[Any, ...], int] = {}
+    limit: int = 4096
+    #: By class, method and object.
+    running: dict[tuple[str, str, int], int] = {}
 
-    def add(self, class_name: str, method: str, reply: bytes, object_id: int = 0) -> None:
-        """Add a reply: what ``reply_digest`` returned."""
-        running = self._running
-        kind = class_name, method, object_id
-        if len(running) >= self._limit and kind not in running:
-            kind = "", "", 0
-        running[kind] = zlib.crc32(reply, running.get(kind, 0))
+    def add(self, class_name: str, method: str, reply: bytes, object_id: int) -> None:
+        """Add a reply, in the form that ``reply_digest`` returns."""
+        running = self.running
+        key = class_name, method, object_id
+        if len(running) >= self.limit and key not in running:
+            key = "", "", 0
+        running[key] = zlib.crc32(reply, running.get(key, 0))
 
     def take(self) -> tuple[ReplyDigest, ...]:
-        """Return the digests in the order of names, and start anew."""
-        running, self._running = self._running, {}
-        return tuple(ReplyDigest(kind[0], kind[1], running[kind], *kind[2:]) for kind in sorted(running))
+        """Return the digests, sorted by class, method and object, and start anew."""
+        running, self.running = self.running, {}
+        return tuple(ReplyDigest(key[0], key[1], running[key], key[2]) for key in sorted(running))
 
 
 def reply_digest(outcome: Outcome, payload: bytes, result: Any, *, seed: int) -> bytes:
     """Return the digest of a reply. It never depends on the bytes of a pickle, which differ between equal values.
 
     ``result`` is what a method returned (``Outcome.VALUE``) or raised (``Outcome.RAISED``); other outcomes ignore it.
-    ``seed`` chooses the sample of a large one. Memory addresses in the text of an exception do not count: they come
+    ``seed`` chooses the sample of a large one. Memory addresses in the text of an exception are ignored: they come
     from a default ``repr``, and say nothing about the state.
     """
     if outcome is Outcome.PLAIN or outcome is Outcome.REFUSED:

@@ -19,7 +19,7 @@ from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.history import Watchable
 from concoord_ray.objects.locks import DEvent
 from concoord_ray.protocol.owners import Scope
-from concoord_ray.runtime.context import current, now
+from concoord_ray.runtime.context import ReadOnlyEffects, current, now
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 
@@ -377,7 +377,7 @@ class Map(Watchable[K, V]):
             seconds = 0.0
         elif self._sweep_at <= now() + seconds:
             return
-        if current().effects.may_tidy:
+        if not isinstance(current().effects, ReadOnlyEffects):  # A migration may write entries, but set no timer.
             if self._sweep_timer is not None:
                 self._sweep_timer.cancel()
             self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds

@@ -44,6 +44,23 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_slot: int = -1
 
 
+class FaultKind(IntEnum):
+    """The kind of user code that a verdict blames, as far as that changes how the verdict is applied."""
+
+    #: A method, a guard, a timer, or anything else that is not listed below.
+    OTHER = 0
+    #: A constructor. Skipping it leaves no object that could tell callers of the fault.
+    CONSTRUCTOR = 1
+    #: ``__del__``. The object must never be finalized.
+    FINALIZER = 2
+    #: ``__getstate__``, or other code that pickling runs. Snapshots must leave the object's data out.
+    PICKLING = 3
+    #: Loading the object's data from a snapshot. It must not be tried again before the object is resumed.
+    UNPICKLING = 4
+    #: Replaying the answered calls of a quarantined object. The object stays quarantined.
+    REPLAY = 5
+
+
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
     """A fault of user code. Once it is in the log, its objects are quarantined from before ``entry`` of ``slot`` on.
 
@@ -51,11 +68,12 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="t
     """
 
     objects: tuple[int, ...]
+    #: For people to read: the code at fault, as in "Account.pay", and what it did, as in "crashed its process".
     method: str
-    #: What the method did, as in "crashed its process".
     cause: str
     slot: int = OUTSIDE_LOG
     entry: int = BEFORE_ENTRIES
+    kind: FaultKind = FaultKind.OTHER
     #: Whether the replica lacks code or data, which another replica, or this one before a restart, may have had.
     is_missing_code: bool = False
     #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
@@ -95,8 +113,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
     #: all replicas, since the pickled sizes of equal results differ between them.
     crowded: tuple[int, ...] = ()
-    #: The leader had executed every slot below this one; -1 in logs of earlier releases.
-    applied_below: int = -1
+    #: The leader had executed every slot below this one.
+    applied_below: int = 0
     verdicts: tuple[Verdict, ...] = ()
     #: What a replay must find again (Rule R24): the last fencing token before ``applied_below``; and (slot, object) of
     #: each call that raised in the last ``checked_slots`` before it.

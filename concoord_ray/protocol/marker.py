@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, Verdict
 
-_LAYOUT = struct.Struct("=4q127s?")
+#: Step, slot, entry, object, method and kind. The last byte, which each mark clears, is set by ``Marker.collecting``.
+_LAYOUT = struct.Struct("=4q126sBx")
 SIZE_BYTES = _LAYOUT.size
+_pack_into = _LAYOUT.pack_into
 _CAUSE_CHARACTERS = 1000
 
 
@@ -25,13 +27,14 @@ class Position(NamedTuple):
     #: 0 if no user code runs.
     object_id: int
     method: str
+    kind: FaultKind
     #: Whether the garbage collector has interrupted it.
     is_collecting: bool
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> Verdict:
         """Return a verdict that blames this run."""
         cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
-        return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, is_missing_code)
+        return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, self.kind, is_missing_code)
 
 
 class Marker:
@@ -44,12 +47,10 @@ class Marker:
         self.slot, self.entry = OUTSIDE_LOG, BEFORE_ENTRIES
         self._step = self._blamed = 0
 
-    def mark(self, object_id: int, method: str) -> None:
+    def mark(self, object_id: int, method: str, kind: FaultKind = FaultKind.OTHER) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
-        self._step += 1
-        _LAYOUT.pack_into(
-            self.memory, 0, self._step, self.slot, self.entry, self._blamed or object_id, method.encode(), False
-        )
+        self._step = step = self._step + 1
+        _pack_into(self.memory, 0, step, self.slot, self.entry, self._blamed or object_id, method.encode(), kind)
 
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
@@ -71,8 +72,9 @@ class Marker:
 
 def position_in(memory: Any) -> Position:
     """Return the last position that a marker has written."""
-    step, slot, entry, object_id, method, is_collecting = _LAYOUT.unpack_from(memory)
-    return Position(step, slot, entry, object_id, method.rstrip(b"\0").decode(errors="ignore"), is_collecting)
+    step, slot, entry, object_id, method, kind = _LAYOUT.unpack_from(memory)
+    name, is_collecting = method.rstrip(b"\0").decode(errors="ignore"), bool(memory[SIZE_BYTES - 1])
+    return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting)
 
 
 #: This process's marker.

@@ -19,7 +19,7 @@ class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
     class_name: str
     method: str
     digest: int
-    object_id: int = 0
+    object_id: int
 
 
 class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):

@@ -29,8 +29,10 @@ class SnapshotFailed(ConcoordError):
         self.path = path
 
 
-STATE_FORMAT = 7
-_MAGIC = b"CCRS"
+STATE_FORMAT = 1
+_MAGIC = b"CCST"
+#: Versions before the first release wrote this magic, and numbered their formats separately.
+_DEVELOPMENT_MAGIC = b"CCRS"
 #: Magic, format, and length of the header in bytes.
 _PREFIX = struct.Struct(">4sHI")
 
@@ -68,11 +70,20 @@ def header(data: bytes | ChunkedBytes) -> SnapshotHeader:
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     """Return the header, and where the rest begins."""
     prefix = chunks.cut(0, _PREFIX.size)
+    if prefix.startswith(_DEVELOPMENT_MAGIC):
+        raise SnapshotUnusable(
+            "This snapshot was written by a development version of concoord_ray, from before the first release, and no "
+            "release reads it. Nothing was changed. Read the objects' contents with the version that wrote it, and put "
+            "them into a new ensemble."
+        )
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")
     _, version, size = _PREFIX.unpack(prefix)
     if version != STATE_FORMAT:
-        raise SnapshotUnusable(f"The snapshot has format {version}, and this release reads format {STATE_FORMAT}.")
+        raise SnapshotUnusable(
+            f"The snapshot has format {version}, and this release reads format {STATE_FORMAT}. Nothing was changed. "
+            f"Use the release of concoord_ray that wrote it, or a later one."
+        )
     body = _PREFIX.size + size
     try:
         return _decode_header(chunks.cut(_PREFIX.size, size)), body

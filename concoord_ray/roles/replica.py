@@ -29,7 +29,7 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import NOOP, Reading, Verdict
+from concoord_ray.protocol.commands import NOOP, FaultKind, Reading, Verdict
 from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
@@ -440,7 +440,8 @@ class ReplicaRole(ParticipantOwner):
             logger.warning("%s: %s", self.participant.me, error)
         service.state.failed(str(error), now_s)
         if fault is None and error.object_id and is_long(service.replica.learner.log_bytes, self._config):
-            fault = Verdict((error.object_id,), "__getstate__", f"has failed until the log was half full: {error}")
+            cause = f"has failed until the log was half full: {error}"
+            fault = Verdict((error.object_id,), "__getstate__", cause, kind=FaultKind.PICKLING)
         if fault is not None:
             service.state.tell_leader(fault, now_s)
             if self._snapshot_store is not None:

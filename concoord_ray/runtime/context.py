@@ -282,10 +282,6 @@ class Effects(Protocol):
     def wall_ns(self) -> int:
         """Replicated wall time. It never falls."""
 
-    @property
-    def may_tidy(self) -> bool:
-        """Whether shipped objects may set timers to free memory: not in a read, nor in a slot of an older release."""
-
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises in a read."""
 
@@ -340,8 +336,6 @@ def _refusal(what: str) -> Callable[..., NoReturn]:
 
 class ReadOnlyEffects(Effects):
     """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
-
-    may_tidy = False
 
     changing = _refusal("acquire, release or wake")
     next_token = _refusal("draw a token")

@@ -10,7 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Verdict, decode_outline, has_raised
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, Verdict, decode_outline, has_raised
 
 #: Heartbeats in which other replicas can report that they have survived a slot.
 _GRACE_HEARTBEATS = 3
@@ -89,7 +89,7 @@ class Verdicts:
         if fault.slot >= below:
             return fault
         later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
-        creates = fault.method.endswith(".__init__")  # No object would be left to say that the call was undone.
+        creates = fault.kind is FaultKind.CONSTRUCTOR  # No object would be left to say that the call was undone.
         if creates and has_raised(fault, later):
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)

@@ -29,6 +29,7 @@ from concoord_ray.pickling.state import StatePickler, failure, is_too_deep, runs
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, entered
@@ -88,7 +89,7 @@ class _Output:
         self.object_id = 0
 
     def write(self, chunk: bytes) -> int:
-        mark(self.object_id, "__getstate__")
+        mark(self.object_id, "__getstate__", FaultKind.PICKLING)
         return self.data.write(chunk)
 
 
@@ -338,7 +339,7 @@ class Writer:
         return data
 
     def _pickle(self, pickler: _DataPickler, group: Group, value: Any) -> ChunkedBytes:
-        mark(next(iter(group.members)), "__getstate__")
+        mark(next(iter(group.members)), "__getstate__", FaultKind.PICKLING)
         pickler.exports = self._exports_of(group.codes)
         with deep_stack():
             return pickler.write(group, value)
@@ -380,7 +381,7 @@ class Writer:
         """Return a code for a snapshot, after the data of all groups. Raises SnapshotFailed, which blames ``user``."""
         if code.cls is None:
             return code.stored
-        mark(next(iter(user.members)), "__getstate__")
+        mark(next(iter(user.members)), "__getstate__", FaultKind.PICKLING)
         pickled = ChunkedBytes()
         pickler = _StoredCodePickler(pickled, is_of_group)
         try:

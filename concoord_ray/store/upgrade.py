@@ -23,7 +23,7 @@ from concoord_ray.pickling.state import StatePickler, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext, Effects, ReadOnlyEffects
 from concoord_ray.runtime.introspection import identity
@@ -59,7 +59,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
         if command.migrate and migrates:
             mark(object_id, "migrate")
             CallContext(_Migrating(effects), 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
-        mark(object_id, "__getstate__")
+        mark(object_id, "__getstate__", FaultKind.PICKLING)
         check(instance, loaded.instances.values())
         history = [(about.class_id, record.code.stored.place), *((class_id, "") for class_id in command.classes)]
         rebuild.swap(loaded)

@@ -218,7 +218,7 @@ def test_a_session_that_expires_is_replaced_unnoticed_unless_it_held_something(m
 def test_the_longest_lease_counts_until_its_block_ends_also_in_a_new_session(monkeypatch: pytest.MonkeyPatch) -> None:
     def lease_s() -> int:
         counter.increment()
-        (session,) = ensemble.executor._sessions.values()
+        (session,) = ensemble.executor.state.sessions.values()
         return round(session.ttl_ns / 1e9)
 
     with local_ensemble(monkeypatch, session_ttl_s=10.0) as ensemble:

@@ -87,7 +87,7 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     counter = here.create(Counter).object_id
     for _ in range(50):
         here.client.call(calling(counter, "increment"))
-    (session,) = here.state()._sessions.values()
+    (session,) = here.state().state.sessions.values()
     assert len(session.answers) < 5
 
 
@@ -96,7 +96,7 @@ def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
     permits = here.create(Semaphore, 100).object_id
     for _ in range(20):
         here.client.call(calling(permits, "acquire"), flags=ACQUIRE)
-    until(lambda: not any(session.answers for session in here.state()._sessions.values()))
+    until(lambda: not any(session.answers for session in here.state().state.sessions.values()))
 
 
 def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(

@@ -133,7 +133,7 @@ def objects(here: LocalEnsemble) -> list[str]:
     """Finish the client's pending work, and return the class names of the objects that exist."""
     for _ in range(3):
         here.settle()
-    found: list[tuple[ObjectInfo, Any]] = here.executor._objects.instances()
+    found: list[tuple[ObjectInfo, Any]] = here.executor.objects.instances()
     return [info.class_name for info, _ in found]
 
 
@@ -154,10 +154,10 @@ def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
     for _ in range(500):
         with here.make(Lock):
             pass
-        most = max(most, len(here.executor._objects))
+        most = max(most, len(here.executor.objects))
     assert objects(here) == []
     assert most < 250
-    assert not here.executor._keepers
+    assert not here.executor.state.keepers
     assert not here.client.finalizers
 
 
@@ -203,7 +203,7 @@ def test_a_pickled_handle_keeps_its_object_for_good(here: LocalEnsemble) -> None
     text = pickle.dumps(counter)
     del counter
     here.client.close()
-    assert [info.class_name for info, _ in here.executor._objects.instances()] == ["Counter"]
+    assert [info.class_name for info, _ in here.executor.objects.instances()] == ["Counter"]
     assert pickle.loads(text).name is None
 
 
@@ -268,7 +268,7 @@ def test_an_object_outlives_the_expired_session_of_its_process(here: LocalEnsemb
     del first
     assert objects(here) == ["Counter"]
     here.client.close()
-    assert not here.executor._objects.instances()
+    assert not here.executor.objects.instances()
     del second
 
 

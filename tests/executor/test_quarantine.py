@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
+from concoord_ray.machine.state import QuarantineState
 from concoord_ray.objects import Counter, Lock, Map, Queue
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
@@ -350,7 +351,7 @@ def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
         here.client.call(Resume(made))
         assert (call(here, jobs, "get").n, call(here, jobs, "qsize")) == (1, 1)
         assert (call(here, counter, "increment"), call(here, made, "get", "a").n) == (2, 7)
-        assert here.state().quarantine_state == b""
+        assert here.state().state.quarantines == QuarantineState()
 
 
 @SLOW

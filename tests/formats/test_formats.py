@@ -19,6 +19,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
 from concoord_ray.disk.files import read_file
+from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
@@ -41,8 +42,8 @@ def each_of(paths: list[Path]) -> pytest.MarkDecorator:
 
 def restore(executor: StateMachine, data: bytes) -> None:
     executor.restore(data)
-    for object_id in list(executor.unreadable):
-        executor.freeze(object_id, FROZEN)
+    for object_id in list(executor.state.unreadable):
+        freezing.freeze(executor.calls, object_id, FROZEN)
 
 
 def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, dict[str | None, int]]:
@@ -59,7 +60,7 @@ def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, di
     log.restore()
     holder = Client(log, 1)
     holder.seq = 1000
-    return holder, {info.name: info.object_id for info in executor._objects.named()}
+    return holder, {info.name: info.object_id for info in executor.objects.named()}
 
 
 def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
@@ -104,7 +105,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         moving = StateMachine("here")
         moving.restore(read_file(path)[1], load=False)
         restore(here.executor, moving.moved_to(here.client.boot.ensemble))
-        jobs, boss, keys = (here._handle(here.executor._objects.find(name)) for name in ("jobs", "boss", "keys"))
+        jobs, boss, keys = (here._handle(here.executor.objects.find(name)) for name in ("jobs", "boss", "keys"))
         with pytest.raises(concoord.StorageError):
             jobs.check()
         # The release is the same, so its migration has been done.
@@ -113,7 +114,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
-        assert len(again._objects.instances()) == len(again._objects)
+        assert len(again.objects.instances()) == len(again.objects)
 
 
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
@@ -134,7 +135,7 @@ def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
 
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.executors[0]
-    todo: list[Any] = [instance for _, instance in executor._objects.instances()] + list(executor.inbound.all())
+    todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
     seen, found = set(map(id, todo)), {}
     for each in todo:
         kind = type(each)

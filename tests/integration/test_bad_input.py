@@ -308,6 +308,6 @@ def assert_replicas_agree(name: str) -> None:
     for replica in replicas:
         executor = StateMachine(plan.ensemble, plan.config)
         executor.restore(actors.snapshot_of(plan, replica.index, slot, 60.0))
-        objects = executor._objects.instances()
+        objects = executor.objects.instances()
         states.append({info.object_id: digest(instance, budget=1_000_000, seed=0) for info, instance in objects})
     assert all(state == states[0] for state in states)

@@ -92,9 +92,7 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        batch = encode_message(
-            Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded, applied_below=0)
-        )
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded))
         outcomes = []
         for executor in self.executors:
             executor.apply(self._slot, batch)

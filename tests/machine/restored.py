@@ -21,7 +21,7 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, applied_below=0))
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries))
         outcomes = []
         for executor in self.executors:
             executor.apply(len(self.batches), batch)
@@ -36,7 +36,7 @@ class RestoredLog(Log):
     def restore(self) -> Applied:
         self.executors[1] = StateMachine("here")
         self.executors[1].restore(self.executors[0].snapshot())
-        assert self.executors[1].unreadable == {}
+        assert self.executors[1].state.unreadable == {}
         return self.executors[1].take_applied()
 
 

@@ -22,10 +22,11 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling import values
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
-from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.commands import FaultKind, Outcome
+from concoord_ray.protocol.marker import MARKER
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Log, calling, error, no_handles
+from tests.machine.log import Log, calling, creation, error, no_handles
 
 
 def refuse(*_: Any, **__: Any) -> NoReturn:
@@ -389,3 +390,10 @@ def test_callers_get_an_error_if_a_guard_exits() -> None:
     (told,) = [reply for reply in client.send(calling(exiting, "close")) if reply.seq == seq]
     assert isinstance(error(told), RuntimeError)
     assert "SystemExit" in str(error(told))
+
+
+def test_the_fault_of_a_constructor_has_its_kind_however_long_the_name_of_its_class() -> None:
+    """The marker cuts long names short, and so the ``.__init__`` at their end."""
+    client = Log().open()
+    client.ask(creation(type("Long" * 50, (), {})))
+    assert MARKER.position().fault("crashed").kind is FaultKind.CONSTRUCTOR

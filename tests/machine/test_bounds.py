@@ -175,14 +175,14 @@ def test_small_results_count_with_their_overhead() -> None:
             log.executors[1].restore(log.executors[0].snapshot())
             log.executors[1].take_applied()
     assert 40 < len(kept) < 60
-    assert len({executor._kept_bytes for executor in log.executors}) == 1
+    assert len({executor.state.kept_bytes for executor in log.executors}) == 1
     client.send(Acknowledge(), (1, client.seq))
     assert client.call(register, "echo", 2) == 2
     client.send(Acknowledge(), (1, client.seq))
-    assert [executor._sessions[client.session].kept_bytes for executor in log.executors] == [
-        executor._kept_bytes for executor in log.executors
+    assert [executor.state.sessions[client.session].kept_bytes for executor in log.executors] == [
+        executor.state.kept_bytes for executor in log.executors
     ]
-    assert log.executors[0]._kept_bytes < 500
+    assert log.executors[0].state.kept_bytes < 500
 
 
 def refused_or_not(reply: Reply) -> str | None:
@@ -234,7 +234,7 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 12_000))
     leader, follower = log.executors
-    follower._sessions[client.session].kept_bytes -= 5_000
+    follower.state.sessions[client.session].kept_bytes -= 5_000
     for crowded, told in (((), None), ((client.session,), "Overloaded")):
         batch = encode_message(
             Batch(log.time_ns, log.time_ns, (client.entry(calling(register, "append", 1)),), b"", crowded)
@@ -254,7 +254,7 @@ def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
     replies = log.decide(*calls, counted)
     assert [refused_or_not(reply) for reply in replies[:5]] == [None] * 3 + ["OutcomeUnknown"] * 2
     assert result(replies[5]) == 1  # Small results are still kept.
-    assert all(executor._kept_bytes < 21_000 for executor in log.executors)
+    assert all(executor.state.kept_bytes < 21_000 for executor in log.executors)
 
 
 def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
@@ -262,7 +262,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     client = log.open()
     register = client.create(Register)
     assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(executor._kept_bytes < 2000 for executor in log.executors)  # Only the error is kept.
+    assert all(executor.state.kept_bytes < 2000 for executor in log.executors)  # Only the error is kept.
 
 
 # Sessions and objects.

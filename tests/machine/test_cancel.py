@@ -103,7 +103,7 @@ class Pair:
 
 
 def grants_kept(log: Log) -> int:
-    return max(len(executor._grants) for executor in log.executors)
+    return max(len(executor.state.grants) for executor in log.executors)
 
 
 @pytest.mark.parametrize("waits", [False, True])

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.errors import StorageError
+from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, Map, Queue
 from concoord_ray.pickling.values import MissingCode
@@ -27,17 +28,17 @@ class FreezingLog(RestoredLog):
         first, second = self.executors
         second.restore(first.snapshot(), skip=[object_id])
         second.take_applied()
-        assert tuple(second.unreadable) == first._objects.group_of(object_id)
+        assert tuple(second.state.unreadable) == first.objects.group_of(object_id)
         for executor in self.executors:
-            executor.freeze(object_id, ANSWER)
-        assert second.unreadable == {}
+            freezing.freeze(executor.calls, object_id, ANSWER)
+        assert second.state.unreadable == {}
         return self.decide()
 
     def thaw(self, object_id: int) -> list[Reply]:
         self.executors[1].restore(self.executors[1].snapshot())
         self.executors[1].take_applied()
         for executor in self.executors:
-            executor.thaw(object_id)
+            freezing.thaw(executor.calls, object_id)
         return self.decide()
 
 
@@ -113,10 +114,10 @@ def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
     for executor in log.executors:
         executor.restore(data)
         executor.take_applied()
-        assert "a_users_module.Thing" in executor.unreadable[table]
-        executor.freeze(table, ANSWER)
+        assert "a_users_module.Thing" in executor.state.unreadable[table]
+        freezing.freeze(executor.calls, table, ANSWER)
         with pytest.raises(MissingCode):
-            executor.thaw(table)
+            freezing.thaw(executor.calls, table)
     assert client.call(counter, "increment") == 5
     assert client.ask(calling(table, "size")).payload == ANSWER.payload
     thing = load(source, folder="/site-packages").Thing
@@ -153,7 +154,7 @@ def test_a_snapshot_can_omit_a_group_that_cannot_be_pickled(load: Load, spoil: s
         first.snapshot()
     assert failed.value.object_id == bad
     second.restore(first.snapshot(omit=[bad]))
-    assert list(second.unreadable) == [bad]
+    assert list(second.state.unreadable) == [bad]
 
 
 def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: Load) -> None:
@@ -170,16 +171,16 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
         calling(account, "meet", Handle(table)),
     )
     scratch.apply_batch(scratch.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
-    scratch.freeze(account, ANSWER)
+    freezing.freeze(scratch.calls, account, ANSWER)
     for executor in log.executors:
-        assert executor._objects.reserve(create) == account
-        executor.freeze(account, ANSWER)
+        assert executor.objects.reserve(create) == account
+        freezing.freeze(executor.calls, account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            executor.adopt(scratch, account)
-        executor.freeze(table, ANSWER)
+            freezing.adopt(executor.calls, scratch.calls, account)
+        freezing.freeze(executor.calls, table, ANSWER)
     log.restore()
     for executor in log.executors:
-        executor.adopt(scratch, account)
+        freezing.adopt(executor.calls, scratch.calls, account)
     log.thaw(table)
     assert client.call(account, "add") == 2
     other.park(account, "acquire")

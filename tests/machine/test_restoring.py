@@ -249,14 +249,14 @@ def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(part: A
     break_down()
     for _ in range(2):
         executor.restore(data)
-        assert list(executor.unreadable) == [holder]
-        assert re.search(rf"{code} of .*\)", executor.unreadable[holder])
-        assert [info.name for info, _ in executor._objects.instances()] == ["before", "after"]
+        assert list(executor.state.unreadable) == [holder]
+        assert re.search(rf"{code} of .*\)", executor.state.unreadable[holder])
+        assert [info.name for info, _ in executor.objects.instances()] == ["before", "after"]
         data = executor.snapshot()
     delattr(builtins, _SWITCH)
     executor.restore(data)
-    assert executor.unreadable == {}
-    assert len(executor._objects.instance("here", holder).held) == 1
+    assert executor.state.unreadable == {}
+    assert len(executor.objects.instance("here", holder).held) == 1
 
 
 @PARTS

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.machine.state_machine import STATE, StateMachine
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Lock, Semaphore
 from concoord_ray.protocol import snapshots
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry, OpenSession, encode_message
@@ -188,7 +188,7 @@ def test_deadlines_survive_a_restore() -> None:
     other.send(Cancel(withdrawn))
     other.park(lock, "acquire", timeout=2)
     applied = log.restore()
-    assert len(log.executors[1]._timers) == 2
+    assert len(log.executors[1].state.timers) == 2
     assert log.applied.next_deadline_ns == applied.next_deadline_ns == 3 * SECOND_NS
     late.park(lock, "acquire", timeout=2)
     assert log.pass_time(1.5) == []
@@ -249,25 +249,10 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
     waiting = [other.entry(calling(lock, "acquire", owner=str(n), timeout=5 + n % 7)) for n in range(20_000)]
     log.decide(*waiting)
     log.restore()
-    assert log.executors[1]._parked == 20_000
+    assert log.executors[1].state.n_parked == 20_000
     replies = [reply for _ in range(50) for reply in holder.send(calling(lock, "release")) if reply.session == 2]
     assert [reply.seq for reply in replies] == [entry.seq for entry in waiting[:50]]
     assert len(log.pass_time(30)) == 20_000 - 50
-
-
-def test_snapshots_contain_all_state_of_the_executor() -> None:
-    given = {"_ensemble", "_config", "_max_payload_bytes", "_few_bytes", "_first_token"}
-    passing = {"_applied", "_draws", "_may_have_timers", "_refusing", "_stamped_slot"}
-    passing |= {
-        "_frozen_with_holders",
-        "unreadable",
-        "_has_user_code",
-        "_is_legacy",
-        "_deletions",
-        "_parked_in",
-        "_marker",
-    }
-    assert set(vars(StateMachine("here"))) == set(STATE) - {"quarantine_state"} | {"_quarantines"} | given | passing
 
 
 def test_a_command_that_an_object_keeps_survives_a_restore() -> None:

@@ -134,4 +134,4 @@ def test_the_text_of_an_object_shows_its_contents(cls: type, calls: list[tuple[A
     story = Story(cls)
     for method, *args in calls:
         story.call("x", method, *args)
-    assert str(story.log.executors[0]._objects.instances()[0][1]) == shown
+    assert str(story.log.executors[0].objects.instances()[0][1]) == shown

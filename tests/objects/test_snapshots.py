@@ -235,19 +235,22 @@ def outcome(executor: StateMachine, slot: int, batch: bytes) -> tuple[Any, ...]:
     executor.apply(slot, batch)
     applied = executor.take_applied()
     replies = [(reply.session, reply.seq, describe(reply)) for reply in applied.replies]
-    return replies, applied.opened, applied.ended, applied.time_ns, applied.next_deadline_ns, executor._tokens
+    return replies, applied.opened, applied.ended, applied.time_ns, applied.next_deadline_ns, executor.state.last_token
 
 
 def state(executor: StateMachine) -> list[bytes]:
-    objects = executor._objects.instances()
-    return [digest(part, budget=10_000, seed=1) for part in (*objects, executor._sessions, executor._ended)]
+    objects = executor.objects.instances()
+    return [
+        digest(part, budget=10_000, seed=1)
+        for part in (*objects, executor.state.sessions, executor.state.ended_sessions)
+    ]
 
 
 def restored(executor: StateMachine) -> StateMachine:
     another = StateMachine("here")
     another.restore(executor.snapshot())
     known: Applied = another.take_applied()
-    assert known.opened == [(session.id, session.ttl_ns) for session in executor._sessions.values()]
+    assert known.opened == [(session.id, session.ttl_ns) for session in executor.state.sessions.values()]
     return another
 
 
@@ -257,7 +260,7 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
     log = RandomLog(FAMILIES[name], f"{name}/{seed}")
     executor, expected, waited = StateMachine("here"), [], []
     for slot, batch in enumerate(log.batches):
-        if executor._parked or name == "counter":
+        if executor.state.n_parked or name == "counter":
             waited.append(slot)
         expected.append(outcome(executor, slot, batch))
     cut = log.rng.choice(waited)
@@ -267,7 +270,7 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
         if slot in cuts:
             another = restored(another)
         assert outcome(another, slot, batch) == expected[slot]
-    assert executor._sessions.keys() == another._sessions.keys()
+    assert executor.state.sessions.keys() == another.state.sessions.keys()
     assert state(executor) == state(another)
 
 
@@ -278,8 +281,8 @@ def test_restored_sessions_refer_to_the_primitives_inside_of_the_objects() -> No
     for slot, batch in enumerate(log.batches):
         outcome(executor, slot, batch)
         another = restored(executor)
-        mutex = next((instance._concoord_mutex for _, instance in another._objects.instances()), None)
-        for session in another._sessions.values():
+        mutex = next((instance._concoord_mutex for _, instance in another.objects.instances()), None)
+        for session in another.state.sessions.values():
             assert all(list(holding) == [mutex] for holding in session.holdings.values())
             held += len(session.holdings)
             for answer in session.answers.values():

@@ -186,7 +186,7 @@ def test_a_map_entry_that_is_written_often_takes_no_more_memory() -> None:
     story = Story(Map)
     for n in range(100):
         story.call("x", "set", "heartbeat", n, ttl=1_000_000)
-    instance = story.log.executors[0]._objects.instances()[0][1]
+    instance = story.log.executors[0].objects.instances()[0][1]
     assert (len(instance._items), len(instance._expiry)) == (1, 1)
 
 
@@ -314,4 +314,4 @@ def test_the_text_of_an_object_shows_its_contents(cls: type, calls: list[tuple[A
     story = Story(cls)
     for method, *args in calls:
         story.call("x", method, *args)
-    assert str(story.log.executors[0]._objects.instances()[0][1]) == shown
+    assert str(story.log.executors[0].objects.instances()[0][1]) == shown

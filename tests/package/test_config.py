@@ -53,8 +53,3 @@ def test_a_page_of_the_log_fits_into_a_small_frame() -> None:
 def test_stored_settings_that_no_longer_exist_are_ignored() -> None:
     stored = msgspec.msgpack.encode({"replicas": 5, "max_kept_bytes": 1, "max_slots_in_flight": 1})
     assert msgspec.msgpack.decode(stored, type=Config) == Config(replicas=5)
-
-
-def test_settings_that_were_renamed_are_read_under_their_stored_names() -> None:
-    stored = msgspec.msgpack.encode({"withdrawal_grace_s": 7.0, "checkpoint_interval_slots": 9})
-    assert msgspec.msgpack.decode(stored, type=Config) == Config(cancel_timeout_s=7.0, digest_interval_slots=9)

@@ -320,7 +320,7 @@ def test_a_replica_restored_many_times_equals_one_that_was_never_restored(seed: 
     ledger = client.create(Ledger)
     for _ in range(150):
         client.ask(calling(ledger, "step", rng.randrange(100), rng.randrange(100), rng.randrange(1000)))
-        states = [executor._objects.instances()[0][1] for executor in log.executors]
+        states = [executor.objects.instances()[0][1] for executor in log.executors]
         assert len({digest(state, budget=10_000, seed=0) for state in states}) == 1
         if rng.random() < 0.2:
             restored = StateMachine("here")

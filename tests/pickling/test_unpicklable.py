@@ -79,7 +79,7 @@ def test_objects_with_unpicklable_attributes_are_not_created(attribute: Callable
     assert isinstance(refusal, TypeError)
     assert re.search(named, str(refusal))
     assert " at 0x" not in str(refusal)
-    assert log.executors[0]._objects.instances() == []
+    assert log.executors[0].objects.instances() == []
     client.create(Register, name="bad")
 
 
@@ -122,7 +122,7 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
         given = shared(client, size)
         create = client.entry(creation(cls, Handle(given)))
         costs.append(calls_of(log.executors[0], encode_message(Batch(log.time_ns, log.time_ns, (create,)))))
-        assert len(log.executors[0]._objects.instances()) == 2
+        assert len(log.executors[0].objects.instances()) == 2
     assert abs(costs[0] - costs[1]) < 50  # Garbage of earlier tests may be collected meanwhile.
 
 

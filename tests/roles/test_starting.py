@@ -80,7 +80,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
         await replica.start()
         await until(lambda: replica.participant.own_report().view is not None)
         executor = StateMachine(it.ensemble)
-        executor.next_slot = 500
+        executor.state.next_slot = 500
         with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
             await replica.seed(bytes(executor.snapshot()))
         await replica.stop()
@@ -92,7 +92,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
 def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> None:
     it = boot(Role.REPLICA, storage=str(tmp_path))
     executor = StateMachine(it.ensemble)
-    executor.next_slot = 500
+    executor.state.next_slot = 500
 
     async def scenario() -> None:
         given = ReplicaRole(it, HERE, Nobody())

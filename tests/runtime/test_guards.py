@@ -209,7 +209,7 @@ def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments() -> No
         evaluated.append(call.method)
         return False
 
-    assert log.executors[0]._objects._objects[store].guards.take_ready(fails) is None
+    assert log.executors[0].objects._objects[store].guards.take_ready(fails) is None
     assert evaluated == ["take", "count"]
 
 
@@ -448,7 +448,7 @@ def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
     client.call(hub, "feed", Handle(waiting), "a")
     client.call(waiting, "take")
     client.park(waiting, "take")
-    table = log.executors[0]._objects
+    table = log.executors[0].objects
     assert table.may_be_ready(items[0]) == [waiting]
     steps = 0
 
@@ -480,7 +480,7 @@ def test_reads_do_not_link_objects() -> None:
     assert result(reply) is True
     assert client.call(feeder, "sees", Handle(buffer)) is True
     client.park(buffer, "take")
-    assert leader._objects.may_be_ready(feeder) == follower._objects.may_be_ready(feeder) == []
+    assert leader.objects.may_be_ready(feeder) == follower.objects.may_be_ready(feeder) == []
 
 
 def test_commands_on_unrelated_objects_evaluate_no_guard() -> None:
@@ -489,8 +489,8 @@ def test_commands_on_unrelated_objects_evaluate_no_guard() -> None:
     buffer, unrelated = client.create(Buffer), other.create(Buffer)
     client.park(buffer, "take")
     for executor in log.executors:
-        assert executor._objects.may_be_ready(unrelated) == []
-        assert executor._objects.may_be_ready(buffer) == [buffer]
+        assert executor.objects.may_be_ready(unrelated) == []
+        assert executor.objects.may_be_ready(buffer) == [buffer]
 
 
 def test_guarded_methods_are_flagged_as_parking_and_cannot_be_readonly() -> None:

@@ -9,6 +9,7 @@ from collections.abc import Hashable
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+import msgspec
 import pytest
 from msgspec import msgpack
 
@@ -32,7 +33,11 @@ M = TypeVar("M", bound=Hashable)
 
 def checkpoint(*, pay: int = 1, note: int = 1, ledger: bytes = b"a", rest: bytes = b"r") -> DigestReport:
     objects = (ObjectDigest(7, "Ledger", ledger), ObjectDigest(8, "Queue", b"a"))
-    replies = (ReplyDigest("Ledger", "note", note), ReplyDigest("Ledger", "pay", pay), ReplyDigest("Queue", "get", 1))
+    replies = (
+        ReplyDigest("Ledger", "note", note, 7),
+        ReplyDigest("Ledger", "pay", pay, 7),
+        ReplyDigest("Queue", "get", 1, 8),
+    )
     return DigestReport(2000, 1000, objects, replies, rest)
 
 
@@ -147,7 +152,7 @@ def test_digest_reports_survive_encoding() -> None:
 def gathered(*replies: tuple[str, str, bytes], limit: int = 256) -> tuple[ReplyDigest, ...]:
     digests = ReplyDigests(limit)
     for reply in replies:
-        digests.add(*reply)
+        digests.add(*reply, 1)
     return digests.take()
 
 
@@ -162,13 +167,13 @@ def test_reply_digests_are_grouped_by_method_and_depend_on_order() -> None:
 
 def test_reply_digests_restart_after_a_checkpoint_and_survive_a_snapshot() -> None:
     digests = ReplyDigests()
-    digests.add("A", "f", b"1")
+    digests.add("A", "f", b"1", 1)
     assert digests.take() == gathered(("A", "f", b"1"))
     assert digests.take() == ()
-    digests.add("A", "f", b"1")
-    restored = pickle.loads(pickle.dumps(digests))
+    digests.add("A", "f", b"1", 1)
+    restored = msgspec.msgpack.decode(encode_plain(digests), type=ReplyDigests)
     for each in (digests, restored):
-        each.add("A", "f", b"2")
+        each.add("A", "f", b"2", 1)
     assert restored.take() == digests.take() == gathered(("A", "f", b"1"), ("A", "f", b"2"))
 
 
@@ -287,7 +292,7 @@ def started(config: Config = CONFIG) -> tuple[Cluster, Client, int]:
     careless = client.create(Careless)
     cluster.run(0.2)
     for node in cluster.nodes.values():
-        ((_, instance),) = node.executor._objects.instances()
+        ((_, instance),) = node.executor.objects.instances()
         instance.number = node.me.index
     return cluster, client, careless
 
@@ -311,7 +316,7 @@ def test_a_diverged_follower_is_reported_and_restored(caplog: pytest.LogCaptureF
     assert "All replies agree" in said
     assert "Careless.drift" in said
     assert not cluster.nodes[wrong].service.state.is_wrong
-    totals = {each.total for node in cluster.nodes.values() for _, each in node.executor._objects.instances()}
+    totals = {each.total for node in cluster.nodes.values() for _, each in node.executor.objects.instances()}
     assert totals == {30}
 
 
@@ -334,7 +339,7 @@ def test_a_diverged_leader_steps_down_and_is_restored() -> None:
         cluster.run(0.1)
     cluster.run(3.0)
     assert cluster.leader.me.index != old
-    totals = {each.total for node in cluster.nodes.values() for _, each in node.executor._objects.instances()}
+    totals = {each.total for node in cluster.nodes.values() for _, each in node.executor.objects.instances()}
     assert totals == {30}
 
 

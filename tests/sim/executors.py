@@ -8,12 +8,13 @@ from typing import Any, ClassVar
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.jobs import ExecutorRequest, ExecutorResponse, Forked, Save
 from concoord_ray.protocol.marker import MARKER, Position
 from concoord_ray.roles.directory import Boot
 from tests.sim.process import Process
 
-_IDLE = Position(0, 0, 0, 0, "", False)
+_IDLE = Position(0, 0, 0, 0, "", FaultKind.OTHER, False)
 
 
 class SimulatedExecutor:
@@ -35,7 +36,7 @@ class SimulatedExecutor:
 
     def spawn(self, boot: Boot) -> None:
         self._boot = boot
-        self._process.executor = self._own_handler().executor
+        self._process.executor = self._own_handler().machine
 
     def fork(self) -> SimulatedExecutor:
         copy = SimulatedExecutor(self._receiver)
@@ -79,7 +80,7 @@ class SimulatedExecutor:
             self._handler = RequestHandler(self._boot.ensemble, self._boot.config, self._boot.generation)
             for request in self._history:
                 self._handler.handle(request, lambda _: None)
-            self._process.executor = self._handler.executor
+            self._process.executor = self._handler.machine
             self._process.executor.is_watched = True
         return self._handler
 

@@ -592,7 +592,7 @@ class NoLostWakeups:
     """No call waits for something that is available, nor for a guard that holds; permits are conserved."""
 
     def check(self, by: Member, executor: StateMachine) -> None:
-        objects = executor._objects
+        objects = executor.objects
         for record in objects._objects.values():
             if record.group.frozen is not None:
                 continue

@@ -18,6 +18,7 @@ from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Store
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
+from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
@@ -36,7 +37,7 @@ from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.serving.divergence import Comparison
-from concoord_ray.store.sessions import Answer, Session
+from concoord_ray.store.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
@@ -227,8 +228,8 @@ class WatchedComparison(Comparison):
         return found
 
 
-class WatchedExecutor(StateMachine):
-    """An executor that reports what it executes, grants and answers."""
+class WatchedMachine(StateMachine):
+    """A state machine that reports what it executes and answers."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         process = Process.current
@@ -241,19 +242,20 @@ class WatchedExecutor(StateMachine):
     @property
     def live_sessions(self) -> tuple[int, ...]:
         """The sessions that have not ended."""
-        return tuple(self._sessions)
+        return tuple(self.state.sessions)
 
     def apply_batch(self, slot: int, batch: Any, verdicts: Any = ()) -> None:
-        before = len(self._applied.replies)
+        before = len(self.calls.applied.replies)
         super().apply_batch(slot, batch, verdicts)
         if not self.is_watched:
             return
-        state = (self.time_ns, self.wall_ns, self._tokens, self._next_session, len(self._sessions))
-        for session in self._applied.ended:
+        now = self.state
+        state = (now.time_ns, now.wall_ns, now.last_token, now.next_session, len(now.sessions))
+        for session in self.calls.applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
         self._watch.verdicts.update(dict.fromkeys(batch.verdicts))
         NoLostWakeups().check(self._me, self)
-        self._watch.executed(self._me, slot, encode_message(batch), self._applied.replies[before:], state)
+        self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
 
     def snapshot(self, *arguments: Any, **more: Any) -> ChunkedBytes:
         from_s, until_s = Process.current.unsaved_s
@@ -262,16 +264,24 @@ class WatchedExecutor(StateMachine):
             raise SnapshotFailed("an object holds what cannot be pickled")
         return super().snapshot(*arguments, **more)
 
-    def _execute(self, session: Session, entry: Entry, command: Command) -> Answer | None:
+    def _execute(self, session: Session, entry: Entry, command: Command) -> None:
         if self.is_watched:
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
             self._watch.counts["commands"] += self._me.index == 0
-        return super()._execute(session, entry, command)
+        super()._execute(session, entry, command)
+
+
+class WatchedCalls(Calls):
+    """Reports what the state machine grants."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self.member, self._watch = Process.current.member, Process.current.watch
+        super().__init__(*arguments)
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
-        holder = self._sessions.get(session)
+        holder = self.state.sessions.get(session)
         is_answered = holder is not None and (seq in holder.answers or seq in holder.acknowledged)
-        self._watch.grants.check(self._me, (session, seq), holder is not None, is_answered)
+        self._watch.grants.check(self.member, (session, seq), holder is not None, is_answered)
         super().granted(session, seq, primitive, grant)
 
 
@@ -291,7 +301,8 @@ WATCHED: dict[Any, Any] = {
     DurableStorage: WatchedStorage,
     SnapshotFiles: WatchedSnapshots,
     Replica: WatchedReplica,
-    StateMachine: WatchedExecutor,
+    StateMachine: WatchedMachine,
+    Calls: WatchedCalls,
     Comparison: WatchedComparison,
     ExecutorLink: SimulatedExecutor,
     real_fault_of: _fault_of,
@@ -377,9 +388,9 @@ class Life:
         return core
 
     @property
-    def executor(self) -> WatchedExecutor:
+    def executor(self) -> WatchedMachine:
         """The replica's executor."""
-        executor: WatchedExecutor = self.process.executor
+        executor: WatchedMachine = self.process.executor
         return executor
 
     @property

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import msgspec
 
 from concoord_ray.errors import SessionExpired
-from concoord_ray.machine.replies import Calls
+from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
 from concoord_ray.objects.locks import Claim
@@ -39,7 +39,7 @@ from tests.sim.scenario import Kind
 
 def _runs_again(original: Any) -> Any:
     def apply(self: Any, entry: Any) -> None:
-        session = self._sessions.get(entry.session)
+        session = self.state.sessions.get(entry.session)
         if session is not None:
             session.answers.pop(entry.seq, None)
             session.acknowledged = Intervals()
@@ -49,8 +49,8 @@ def _runs_again(original: Any) -> Any:
 
 
 def _leaves_timed_out_in_queue(self: Any) -> bool:
-    while (waiter := self._timers.pop_due(self.time_ns)) is not None:
-        with entered(self._own_context()):
+    while (waiter := self.state.timers.pop_due(self.time_ns)) is not None:
+        with entered(self.own_context()):
             result = waiter.primitive._timed_out(waiter)
             if result is not PARKED:
                 self.answer(waiter, result)
@@ -86,12 +86,12 @@ def _keeps_routes(original: Any) -> Any:
 
 
 def _own_token(self: Any) -> int:
-    self._tokens += 1 + self._me.index
-    return int(self._tokens)
+    self.state.last_token += 1 + self.member.index
+    return int(self.state.last_token)
 
 
 def _same_token(self: Any) -> int:
-    self._tokens = 7
+    self.state.last_token = 7
     return 7
 
 
@@ -113,7 +113,7 @@ STATE_MACHINE = (
     Mutant(
         "a waiter that timed out stays in the queue, and is granted later",
         Kind.FULL,
-        lambda: patch.multiple(StateMachine, _fire_timers=_leaves_timed_out_in_queue, waits=lambda self, waiter: True),
+        lambda: patch.multiple(Calls, fire_timers=_leaves_timed_out_in_queue, waits=lambda self, waiter: True),
         frozenset({"GrantsOnlyToWaiters", "ExactlyOnce"}),
         100,
     ),
@@ -134,7 +134,7 @@ STATE_MACHINE = (
     Mutant(
         "the waiters of an ended session stay in their queues",
         Kind.THREADING,
-        lambda: patch.object(StateMachine, "_end", _ends_without_withdrawing(StateMachine._end)),
+        lambda: patch.object(Calls, "end_session", _ends_without_withdrawing(Calls.end_session)),
         frozenset({"GrantsOnlyToWaiters", "ExactlyOnce", "KeyError"}),
         20,
     ),
@@ -148,7 +148,7 @@ STATE_MACHINE = (
     Mutant(
         "a timeout takes back a grant that was already answered",
         Kind.FULL,
-        lambda: patch.object(StateMachine, "_cancel", _takes_back_what_was_answered(StateMachine._cancel)),
+        lambda: patch.object(Calls, "cancel", _takes_back_what_was_answered(Calls.cancel)),
         frozenset({"MutualExclusion", "Linearizable", "NothingIsLeftHeld"}),
         100,
     ),
@@ -171,14 +171,14 @@ STATE_MACHINE = (
     Mutant(
         "replicas give different fencing tokens",
         Kind.FULL,
-        lambda: patch.object(StateMachine, "next_token", _own_token),
+        lambda: patch.object(Calls, "next_token", _own_token),
         frozenset({"SameExecution", "ExactlyOnce"}),
         5,
     ),
     Mutant(
         "a fencing token is given twice",
         Kind.FULL,
-        lambda: patch.object(StateMachine, "next_token", _same_token),
+        lambda: patch.object(Calls, "next_token", _same_token),
         frozenset({"MutualExclusion", "Linearizable"}),
         10,
     ),
@@ -325,7 +325,7 @@ THREADING = (
     Mutant(
         "an ended Ray task keeps its locks",
         Kind.THREADING,
-        lambda: patch.object(StateMachine, "_end_task", lambda self, session, task: None),
+        lambda: patch.object(Calls, "end_task", lambda self, session, task: None),
         frozenset({"MutualExclusion", "Liveness", "NothingIsLeftHeld"}),
         20,
     ),
@@ -346,7 +346,7 @@ THREADING = (
     Mutant(
         "a guarded call stays in the wait queue after it has run",
         Kind.THREADING,
-        lambda: patch.object(StateMachine, "_resume", lambda self, waiter: Calls._own_context(self)),
+        lambda: patch.object(StateMachine, "_wake", lambda self, waiter: self.calls.own_context()),
         frozenset({"Liveness", "KeyError", "ExactlyOnce", "Linearizable"}),
         50,
     ),

@@ -325,7 +325,7 @@ def test_objects_under_way_to_another_process_survive_the_end_of_their_giver() -
     assert exists(log, given, received) == [True, True]
     receiver.send(CloseSession())
     assert exists(log, given, received) == [True, False]
-    assert not log.executors[0]._keepers
+    assert not log.executors[0].state.keepers
 
 
 def test_objects_kept_for_good_are_not_deleted_with_their_handles() -> None:

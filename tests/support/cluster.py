@@ -61,7 +61,7 @@ class Node:
     def _take_snapshot(self, now_s: float) -> None:
         executor, state = self.executor, self.service.state
         try:
-            snapshot = executor.snapshot(executor.stop_sign)
+            snapshot = executor.snapshot(executor.state.stop_sign)
         except SnapshotFailed as error:
             state.failed(str(error), now_s)
         else:

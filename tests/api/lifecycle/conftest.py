@@ -124,7 +124,7 @@ class Cluster:
 def state(of: str, slot: int) -> bytes:
     """Return a snapshot of an ensemble at a slot."""
     executor = StateMachine(of)
-    executor.next_slot = slot
+    executor.state.next_slot = slot
     return bytes(executor.snapshot())
 
 

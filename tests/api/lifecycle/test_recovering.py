@@ -13,7 +13,7 @@ from concoord_ray.cluster.members import EnsembleStatus
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.config import Config
 from concoord_ray.disk.files import read_file, write_file
-from concoord_ray.errors import CallTimeout, ConfigurationError
+from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.snapshots import header
 from tests.api.lifecycle.conftest import Cluster, Elsewhere, Stop, state
@@ -259,6 +259,19 @@ def test_recover_changes_nothing_if_no_replica_answers(lost: Cluster) -> None:
     with pytest.raises(CallTimeout, match=r"No replica of 'here'.*source=.*replica 1: .*replica 0: "):
         recovery.recover("here")
     assert holder().ensemble == OLD
+    assert records.is_running(holder())
+
+
+@pytest.mark.parametrize("version", [1, 7])
+def test_a_backup_of_a_development_version_is_refused_before_anything_is_stopped(
+    lost: Cluster, tmp_path: Path, version: int
+) -> None:
+    path, running = tmp_path / "backup", set(lost.running)
+    write_file(path, b"CCRS" + version.to_bytes(2, "big") + state(OLD, 300)[6:], ensemble=OLD, slot=300)
+    written = path.read_bytes()
+    with pytest.raises(StorageError, match="development version"):
+        recovery.recover("here", source=path)
+    assert (holder().ensemble, lost.running, path.read_bytes()) == (OLD, running, written)
     assert records.is_running(holder())
 
 

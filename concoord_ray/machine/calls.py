@@ -1,0 +1,532 @@
+"""The calls and sessions of the state machine: answers, cancellations, timers, and the end of sessions and tasks.
+
+Invariants:
+
+- a call is in at most one of its session's ``parked`` and ``answers``;
+- a waiter that is taken out of its queue is answered or withdrawn in the same step;
+- what a scope holds is released before the scope is forgotten.
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.config import Config
+from concoord_ray.errors import (
+    CallCancelled,
+    CallTimeout,
+    OutcomeUnknown,
+    Overloaded,
+    ResultTooLarge,
+)
+from concoord_ray.machine.state import ReplicatedState, StoredState
+from concoord_ray.pickling.exceptions import error_text
+from concoord_ray.protocol.commands import (
+    NO_SLOT_AFTER,
+    Cancel,
+    CancelResult,
+    Entry,
+    ExpireSession,
+    FaultKind,
+    OpenSession,
+    Outcome,
+    Verdict,
+)
+from concoord_ray.protocol.marker import MARKER, mark
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.results import Applied, Expiry
+from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
+from concoord_ray.runtime.guards import has_run
+from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.timer import CallbackFailed, Timer
+from concoord_ray.runtime.waiting import PARKED, Raised
+from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
+from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
+from concoord_ray.store.table import ObjectTable, raised, refuse, value
+
+_CANCELLED = CallCancelled(
+    "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
+    "before waiting remains in effect."
+)
+_TASK_ENDED = CallCancelled("The Ray task that made this call has ended; the call was cancelled.")
+_TIMED_OUT = CallTimeout("The call timed out; it was cancelled, and had no effect: a retry is safe.")
+_WAITS_NO_MORE = CallTimeout(
+    "The call timed out; it is no longer waiting. What its method did before waiting remains in effect: "
+    "Condition.wait has released its lock. A retry is safe if the method only waits, as acquire does. To reacquire "
+    "the lock after a timeout, pass the timeout to the method: wait(timeout=...)."
+)
+
+
+#: A session remembers this many of its Ray tasks that have ended.
+_ENDED_TASKS = 1000
+
+#: New calls are refused when too many results are unacknowledged. Beyond this multiple of that limit, even the results
+#: of calls that were already in flight are dropped ...
+_EXCESS = 2
+#: ... unless they are smaller than this.
+_SMALL_BYTES = 1 << 10
+
+#: The most by which one object's timers may grow in number in one slot. Timers that each set two more would otherwise
+#: stop the ensemble, although no single callback exceeds ``method_timeout_s``.
+_MAX_TIMER_GROWTH = 50_000
+#: The timers are searched for those of deleted objects so seldom that each deletion pays for a look at this many.
+_TIMERS_PER_DELETION = 32
+
+#: Maximum length of ``Batch.crowded``.
+_MOST_CROWDED = 1000
+
+
+_ERROR_CHARACTERS = 300
+
+
+class Calls(Host):
+    """The calls and sessions of one ensemble. Primitives know this class by its interface ``Effects``."""
+
+    def __init__(self, ensemble: str, config: Config) -> None:
+        #: Replaced when a snapshot is restored.
+        self.state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
+        #: The results of the slots that were executed since the replica last took them.
+        self.applied = Applied()
+        #: The slot and entry that are being executed.
+        self.marker = MARKER
+        #: False only while no timer is set, as in most slots. It spares those slots a look at the timers.
+        self.may_have_timers = False
+        #: How many random generators each object has asked for in this slot.
+        self.draws: dict[int, int] = {}
+        self._config = config
+        #: Answers below this size are kept without a look at any limit.
+        self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
+        #: The number of objects deleted since their timers were last removed.
+        self._deletions = 0
+
+    # Answers.
+
+    def reply_once(self, entry: Entry, answer: Answer) -> None:
+        """Reply to an entry without keeping the answer for a retry."""
+        self.applied.replies.append(as_reply(entry, answer))
+
+    def keep(self, session: Session, seq: int, answer: Answer) -> None:
+        """Reply to a call, and keep the answer with the call's grants until the client acknowledges it."""
+        state = self.state
+        if len(answer.payload) >= self._small_bytes:
+            answer = self._bounded(session, seq, answer)
+        if state.grants and (grants := state.grants.pop((session.id, seq), ())):
+            answer = new_answer((answer.outcome, answer.payload, tuple(grants)))
+        state.kept_bytes += session.keep(seq, answer)
+        self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload))
+
+    def acknowledge(self, session: Session, acks: tuple[tuple[int, int], ...]) -> bool:
+        """Drop the answers that the client has received, and withdraw the parked calls that it has given up.
+
+        A client acknowledges a parked call when nobody waits for it any more, so a grant to it would be lost. Returns
+        whether a call was withdrawn.
+        """
+        self.state.kept_bytes -= session.acknowledge(acks)
+        if not session.parked:
+            return False
+        parked = session.parked
+        given_up: dict[int, Waiter] = {}
+        for first, last in acks:
+            for seq in candidates(parked, first, last):
+                if seq in parked:
+                    given_up[seq] = parked[seq]
+        if not given_up:
+            return False
+        self.withdraw(given_up.values())
+        for seq in given_up:
+            self.give_back(self.state.grants.pop((session.id, seq), ()))
+            told = refuse(_CANCELLED)
+            self.applied.replies.append(Reply(session.id, seq, told.outcome, told.payload))
+        return True
+
+    def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
+        """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
+        if answer.outcome is Outcome.RAISED:
+            error = error_text(answer.payload).rstrip().rpartition("\n")[2][:_ERROR_CHARACTERS]
+            cause = f"returned when it was called, and raises when it is replayed: {error}"
+            slot, entry = self.state.next_slot, self.marker.entry
+            self.applied.raised.append(Verdict((object_id,), method, cause, slot, entry, kind, is_missing_code=True))
+        return answer
+
+    # Limits on unacknowledged answers. The log says whose calls are refused, so every replica refuses the same ones.
+
+    def refusal(self) -> Answer:
+        """Return the answer to a call of a session that the batch lists in ``crowded``."""
+        config = self._config
+        text = (
+            f"Too many results are kept that their callers have not acknowledged: for this process "
+            f"(max_unacknowledged_bytes is {config.max_unacknowledged_bytes}) or for all processes together (the "
+            f"limit, which grows with that setting, is {config.max_kept_bytes}). Keep fewer calls in flight, or "
+            f"return smaller results. This call was not executed."
+        )
+        return refuse(Overloaded(text))
+
+    def crowded(self) -> tuple[int, ...]:
+        """Return the sessions whose next calls should be refused.
+
+        Result sizes differ between replicas, so this takes effect only once the leader has put it into a batch.
+        """
+        config, sessions = self._config, self.state.sessions
+        limit = config.max_unacknowledged_bytes
+        if self.state.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
+            limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
+        crowded = (session.id for session in sessions.values() if session.kept_bytes > limit)
+        return tuple(islice(crowded, _MOST_CROWDED))
+
+    def _bounded(self, session: Session, seq: int, answer: Answer) -> Answer:
+        """Return the answer, or a refusal if the result is too large to be sent or kept.
+
+        Replicas may differ here, since their pickles have other sizes. That does no harm: all of them have executed the
+        call, and the state does not depend on answers.
+        """
+        config, size, kept_bytes = self._config, len(answer.payload), self.state.kept_bytes
+        if size > config.max_payload_bytes:
+            text = (
+                f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
+                f"most {config.max_payload_bytes} fit. Return less at a time, or start the ensemble with a larger "
+                f"max_frame_bytes. Items that it took from a Queue go back there."
+            )
+            return refuse(ResultTooLarge(text))
+        is_over = session.kept_bytes + size > _EXCESS * config.max_unacknowledged_bytes
+        if is_over or kept_bytes + size > _EXCESS * config.max_kept_bytes:
+            text = (
+                f"Call {seq} was executed, but its result of {size} bytes is not kept: there are {kept_bytes} "
+                f"bytes of results already that their callers have not acknowledged. Keep fewer calls in flight, and "
+                f"check the object before a retry."
+            )
+            return refuse(OutcomeUnknown(text))
+        return answer
+
+    # Sessions.
+
+    def open_session(self, entry: Entry, command: OpenSession) -> None:
+        """Open a session. A retry, which has the same nonce as its seq, gets the id of the session that it opened."""
+        state = self.state
+        session_id = state.session_of_nonce.get(entry.seq)
+        if session_id is None and len(state.sessions) >= self._config.max_sessions:
+            text = (
+                f"{len(state.sessions)} processes have a session in the ensemble, and max_sessions is "
+                f"{self._config.max_sessions}. Wait until one exits, or start another ensemble."
+            )
+            self.reply_once(entry, refuse(Overloaded(text)))
+            return
+        if session_id is None:
+            session_id = state.next_session
+            state.next_session += 1
+            session = Session(session_id, entry.seq, command.ttl_ns, command.description)
+            session.last_slot = state.next_slot
+            state.sessions[session_id] = session
+            state.session_of_nonce[entry.seq] = session_id
+            self.applied.opened.append((session_id, command.ttl_ns))
+        self.reply_once(entry, value(session_id))
+
+    def expire_session(self, entry: Entry, command: ExpireSession) -> None:
+        """End a session, unless it has logged something that the proposer of the command had not seen (Rule R3)."""
+        session = self.state.sessions.get(command.session)
+        if session is not None and session.last_slot <= command.seen_slot:
+            if not (session.holdings or session.parked or self._holds_frozen(session)):
+                self.state.ended_sessions.idle[session.id] = None
+            has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
+            self.applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
+            self.end_session(session)
+        if entry.seq:
+            self.reply_once(entry, value(None))
+
+    def end_session(self, session: Session) -> None:
+        """End a session. Its calls are withdrawn first, so that none of them is granted what is then released."""
+        state = self.state
+        scopes = list(session.holdings)
+        self._tell_losing(session, scopes)
+        state.ended_sessions.add(session)
+        waiters = list(session.parked.values())
+        self.withdraw(waiters)
+        for waiter in waiters:
+            expired = refuse(state.ended_sessions.error(session.id, waiter.seq))
+            self.applied.replies.append(Reply(session.id, waiter.seq, expired.outcome, expired.payload))
+            state.grants.pop((session.id, waiter.seq), None)
+        self._release(session, scopes)
+        state.kept_bytes -= session.kept_bytes
+        del state.sessions[session.id]
+        del state.session_of_nonce[session.nonce]
+        self.applied.ended.append(session.id)
+
+    def end_task(self, session: Session, task: str) -> None:
+        """End one Ray task of a live session, in the same order as ``end_session``."""
+        session.ended_tasks[task] = None
+        if len(session.ended_tasks) > _ENDED_TASKS:
+            frozen = (group.frozen for group in self.state.frozen_with_holders)
+            # Thawing a group releases what ended tasks held in it, so those tasks must be remembered until then.
+            needed = {scope for each in frozen if each is not None for scope, _ in each.holdings}
+            oldest = next((each for each in session.ended_tasks if Scope(session.id, each) not in needed), None)
+            if oldest is not None:
+                del session.ended_tasks[oldest]
+        scope = Scope(session.id, task)
+        self._tell_losing(session, [scope])
+        waiters = [waiter for waiter in session.parked.values() if waiter.owner.scope == scope]
+        self.withdraw(waiters)
+        for waiter in waiters:
+            self.keep(session, waiter.seq, refuse(_TASK_ENDED))
+        self._release(session, [scope])
+
+    def _tell_losing(self, session: Session, scopes: list[Scope]) -> None:
+        with entered(self.own_context()):
+            for scope in scopes:
+                for primitive in list(session.holdings.get(scope, ())):
+                    if self._may_run(primitive, "losing"):
+                        primitive._losing(scope)
+
+    def _release(self, session: Session, scopes: list[Scope]) -> None:
+        with entered(self.own_context()):
+            for scope in scopes:
+                for primitive in session.holdings.pop(scope, ()):
+                    if self._may_run(primitive, "release_scope"):
+                        primitive._release_scope(scope)
+
+    def cancel(self, session: Session, command: Cancel) -> CancelResult:
+        """Cancel a call of a session, as far as that is still possible (Rule R7)."""
+        seq = command.seq
+        waiter = session.parked.get(seq)
+        timeout = _WAITS_NO_MORE if command.timed_out and waiter is not None and has_run(waiter) else _TIMED_OUT
+        told = refuse(timeout if command.timed_out else _CANCELLED)
+        if waiter is not None:
+            self.withdraw((waiter,))
+            if not command.timed_out:
+                self.give_back(self.state.grants.pop((session.id, seq), ()))
+            self.keep(session, seq, told)
+            return CancelResult.WITHDRAWN
+        answer = session.answers.get(seq)
+        if answer is not None and answer.grants and not command.timed_out:
+            self.give_back(answer.grants)
+            self.keep(session, seq, told)
+            return CancelResult.GIVEN_BACK
+        if answer is None and seq not in session.acknowledged:
+            self.keep(session, seq, told)  # A tombstone: if the call arrives later, it does not run.
+            return CancelResult.WITHDRAWN
+        return CancelResult.APPLIED
+
+    def give_back(self, grants: Sequence[RevocableGrant]) -> None:
+        """Undo the grants of a call, the last first."""
+        with entered(self.own_context()):
+            for grant in reversed(grants):
+                if self._may_run(grant.primitive, "give_back"):
+                    grant.primitive._give_back(grant.detail)
+
+    def withdraw(self, waiters: Collection[Waiter]) -> None:
+        """Take waiters out of their queues for good. Their calls still have to be answered.
+
+        All waiters leave before the first primitive is told. Otherwise that primitive might grant something to one of
+        the waiters that are about to leave.
+        """
+        for waiter in waiters:
+            self.unpark(self.state.sessions[waiter.session], waiter.seq)
+            waiter.queue.remove(waiter)
+        with entered(self.own_context()):
+            for waiter in waiters:
+                if self._may_run(waiter.primitive, "gone"):
+                    waiter.primitive._gone(waiter)
+
+    def _may_run(self, primitive: Primitive, hook: str) -> bool:
+        """Return whether the group of a primitive still exists, so that one of its hooks may run.
+
+        A hook may reach user code, so the primitive's object is blamed for any fault from here on.
+        """
+        mark(primitive.object_id, f"{type(primitive).__name__}.{hook}")
+        return self.state.objects.group(primitive.object_id) is not None
+
+    def unpark(self, session: Session, seq: int) -> None:
+        """Record that a call does not wait any more. This does not take its waiter out of its queue."""
+        state = self.state
+        waiter = session.parked.pop(seq)
+        waiter.deadline_ns = None
+        if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
+            self.applied.waited_s.append((state.time_ns - waiter.parked_at_ns) / 1e9)
+        state.n_parked -= 1
+        state.n_parked_in[waiter.object_id] -= 1
+        if not state.n_parked_in[waiter.object_id]:
+            state.n_parked_in.pop(waiter.object_id)
+
+    def own_context(self) -> CallContext:
+        """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
+        return CallContext(self, 0, 0, "", 0)
+
+    def _holds_frozen(self, session: Session) -> bool:
+        frozen = (group.frozen for group in self.state.frozen_with_holders if group.members)
+        return any(scope.session == session.id for each in frozen if each is not None for scope, _ in each.holdings)
+
+    # Timers.
+
+    def fire_timers(self) -> bool:
+        """Handle every deadline that ensemble time has passed. Returns whether there was one."""
+        state = self.state
+        fired = False
+        growth: dict[int, int] = {}
+        while (due := state.timers.pop_due(state.time_ns)) is not None:
+            if state.objects.group(owner_of(due)) is None:  # Of a deleted object; after a restore it is only a stub.
+                continue
+            fired = True
+            with entered(self.own_context()):
+                if isinstance(due, Alarm):
+                    self._ring(due, growth)
+                    continue
+                mark(due.object_id, f"the timeout of {due.method}")
+                due.queue.remove(due)
+                result = due.primitive._timed_out(due)
+                if result is not PARKED:
+                    self.answer(due, result)
+        return fired
+
+    def _ring(self, alarm: Alarm, growth: dict[int, int]) -> None:
+        """Ring an alarm. ``growth`` counts for each object the timers set in this slot, less those that have rung."""
+        owner, before = owner_of(alarm), self.state.timers.n_set
+        if self._may_run(alarm.primitive, "rings"):
+            alarm.primitive._rings(alarm)
+        growth[owner] = growth.get(owner, 0) + self.state.timers.n_set - before - 1
+        if growth[owner] > _MAX_TIMER_GROWTH:
+            raise CallbackFailed from Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+
+    def cancel_timers_of(self, object_id: int) -> None:
+        """Cancel the timers that a failed constructor has set.
+
+        They would ring if its group lives on, which it does if other objects were among the constructor's arguments.
+        """
+        for each in self.state.timers.live() if self.state.objects.group(object_id) else ():
+            if type(each.primitive) is Timer and owner_of(each) == object_id:
+                each.deadline_ns = None
+
+    def drop_alarms_of_deleted(self, count: int) -> None:
+        """Drop the alarms of deleted objects, which would keep them in memory. ``count`` objects were just deleted.
+
+        This takes a look at every timer, so with many timers it is done only after many deletions.
+        """
+        state = self.state
+        self._deletions += count
+        if 0 < len(state.timers) <= _TIMERS_PER_DELETION * self._deletions:
+            self._deletions = 0
+            state.timers.reset([each for each in state.timers.live() if state.objects.group(owner_of(each))])
+
+    # The interface for primitives and for the object table.
+
+    @property
+    @override
+    def time_ns(self) -> int:
+        return self.state.time_ns
+
+    @property
+    @override
+    def wall_ns(self) -> int:
+        return self.state.wall_ns
+
+    @property
+    @override
+    def inbound(self) -> InboundReferences:
+        return self.state.inbound
+
+    @override
+    def changing(self) -> None:
+        """In the log every change is allowed."""
+
+    @override
+    def random(self) -> random.Random:
+        """The seed consists of the ensemble, the slot, the object, and the object's earlier draws in this slot.
+
+        It does not depend on other objects' draws, so a verdict that skips their calls changes no numbers here.
+        """
+        object_id = current().object_id
+        draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1
+        return random.Random(f"{self.state.ensemble}/{self.state.next_slot}/{draw + (object_id << 32)}")
+
+    @override
+    def next_token(self) -> int:
+        self.state.last_token += 1
+        return self.state.last_token
+
+    @override
+    def parked(self, waiter: Waiter) -> None:
+        state = self.state
+        if not waiter.session:
+            raise RuntimeError("a timer's callback cannot wait, since it has no caller")
+        session = state.sessions[waiter.session]
+        if waiter.seq in session.parked:
+            raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")
+        if state.n_parked >= self._config.max_parked_calls:
+            # Only calls that have to wait are refused: any other call may be the release that the waiters need.
+            raise Overloaded(
+                f"{state.n_parked} calls wait in the ensemble already, and max_parked_calls is "
+                f"{self._config.max_parked_calls}. This one cannot wait too; try again when some have ended."
+            )
+        session.parked[waiter.seq] = waiter
+        state.n_parked += 1
+        state.n_parked_in[waiter.object_id] += 1
+        state.timers.set(waiter)
+        self.may_have_timers = True
+
+    @override
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
+        alarm = Alarm(primitive, self.state.time_ns + max(1, int(seconds * 1e9)))
+        self.state.timers.set(alarm)
+        self.may_have_timers = True
+        return alarm
+
+    @override
+    def waits(self, waiter: Waiter) -> bool:
+        session = self.state.sessions.get(waiter.session)
+        return session is not None and session.parked.get(waiter.seq) is waiter
+
+    @override
+    def answer(self, waiter: Waiter, result: Any) -> None:
+        session = self.state.sessions[waiter.session]
+        self.unpark(session, waiter.seq)
+        answer = raised(result.error) if type(result) is Raised else self.state.objects.result(waiter.object_id, result)
+        self.keep(session, waiter.seq, answer)
+
+    @override
+    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+        if session:  # Else it is a timer's callback, which nobody can cancel.
+            self.state.grants.setdefault((session, seq), []).append(RevocableGrant(primitive, grant))
+
+    @override
+    def holds(self, scope: Scope, primitive: Primitive) -> None:
+        session = self.state.sessions.get(scope.session)
+        if session is not None:
+            session.holdings.setdefault(scope, {})[primitive] = None
+
+    @override
+    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        session = self.state.sessions.get(scope.session)
+        held = None if session is None else session.holdings.get(scope)
+        if session is not None and held is not None:
+            held.pop(primitive, None)
+            if not held:
+                del session.holdings[scope]
+
+    @override
+    def released(self, since_ns: int) -> None:
+        self.applied.held_s.append((self.state.time_ns - since_ns) / 1e9)
+
+    @override
+    def describe(self, session: int) -> str:
+        known = self.state.sessions.get(session)
+        return "a process that has ended" if known is None else known.description
+
+    @override
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        group = self.state.objects.group(object_id) or Group()
+        return any(each.instance() is instance for each in group.deleted.values())
+
+    @override
+    def copy(self, object_id: int, value: Any) -> Any:
+        group = self.state.objects.group(object_id) or Group()
+        kept = [each.instance for each in group.members.values()] + [each.instance() for each in group.deleted.values()]
+        return copy.deepcopy(value, {identity(each): each for each in kept})
+
+
+def as_reply(entry: Entry, answer: Answer) -> Reply:
+    """Return an answer as the reply to an entry."""
+    return Reply(entry.session, entry.seq, answer.outcome, answer.payload)

@@ -1,0 +1,179 @@
+"""Execute the commands that create, replace, upgrade and delete objects, and collect objects that nothing refers to."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from concoord_ray.config import Config
+from concoord_ray.errors import NoSuchObject, ObjectExists, Overloaded
+from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.freezing import thaw_loaded
+from concoord_ray.machine.quarantine import Quarantines
+from concoord_ray.protocol.commands import (
+    Construct,
+    Create,
+    Delete,
+    FaultKind,
+    Keep,
+    Keeping,
+    ObjectInfo,
+    Outcome,
+    Upgrade,
+)
+from concoord_ray.protocol.marker import mark
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.store.sessions import Answer, Session
+from concoord_ray.store.table import no_such_id, raised, refuse, value
+from concoord_ray.store.upgrade import is_known
+
+
+class Lifecycle:
+    """The handlers of the commands that decide which objects exist, and which classes they have."""
+
+    def __init__(self, calls: Calls, quarantines: Quarantines, config: Config) -> None:
+        self._calls = calls
+        self._quarantines = quarantines
+        self._config = config
+
+    def create(self, session: Session, seq: int, command: Create) -> Answer:
+        """Create an object, or return the existing one of that name if the command allows it."""
+        state = self._calls.state
+        object_id, method = state.objects.next_id, f"{command.class_name}.__init__"
+        mark(object_id, method, FaultKind.CONSTRUCTOR)
+        answer = self._create(session, seq, command)
+        # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
+        state.objects.next_id = object_id + 1
+        state.note_code()
+        return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
+
+    def construct(self, session: Session, seq: int, command: Construct) -> Answer:
+        """Run an object's constructor again: create a new object, and give it the id and name of the existing one."""
+        state = self._calls.state
+        creation = state.objects.creation_again(command)
+        if isinstance(creation, Answer):
+            return self._calls.note_error(command.object_id, "__init__", creation)
+        mark(command.object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
+        answer = self._create(session, seq, creation)
+        if answer.outcome is not Outcome.VALUE:
+            return self._calls.note_error(command.object_id, "__init__", answer)
+        unused_id = state.objects.replace_by_last(command.object_id)
+        state.keepers.forget((unused_id,))
+        self._fail_waiters((command.object_id,), "The object was constructed again while this call waited in it.")
+        self._collect((unused_id,))
+        return value(None)
+
+    def upgrade(self, command: Upgrade) -> Answer:
+        """Give an object another class, and end its quarantine if it has one.
+
+        An upgrade to a version that the object has had before does nothing. The exception is a quarantined object that
+        is given its present class again: it is loaded with that class, and resumed.
+        """
+        objects = self._calls.state.objects
+        self._quarantines.catch_up(command.object_id)
+        record = objects.record(command.object_id)
+        if record is None:
+            return no_such_id(command.object_id)
+        is_present = command.about.class_id == record.info.about.class_id
+        if not is_known(record, command) or (is_present and record.group.frozen is not None):
+            error = objects.upgrade(self._calls.own_context(), record, command)
+            if error is not None:
+                return self._calls.note_error(command.object_id, "the upgrade", error)
+            thaw_loaded(self._calls, record.group)
+            self._quarantines.tidy()
+        return value(record.info)
+
+    def delete(self, command: Delete) -> Answer:
+        """Delete an object, and the nameless objects that only it referred to."""
+        if not self._delete((command.object_id,)):
+            text = f"The object with id {command.object_id} does not exist, or was deleted already."
+            return refuse(NoSuchObject(text))
+        self._collect((command.object_id,))
+        return value(None)
+
+    def keep(self, command: Keep) -> None:
+        """Record which nameless objects a process has handles of."""
+        keepers, session, what = self._calls.state.keepers, command.session, command.what
+        holds = command.holds or keepers.kept_by(session)
+        if what is Keeping.LETS_GO:
+            self._collect(keepers.let_go(session, holds))
+        elif what is Keeping.FOR_GOOD:
+            keepers.forget([hold.object_id for hold in holds])
+        elif what is Keeping.GOES_ON:
+            keepers.move(command.last_session, session)
+        else:
+            keepers.add(session, holds, is_giving=what is Keeping.GIVES)
+
+    def process_ended(self, session_id: int) -> None:
+        """Delete the nameless objects that only the process of this session had handles of."""
+        self._collect(self._calls.state.keepers.end(session_id))
+
+    def _create(self, session: Session, seq: int, command: Create) -> Answer:
+        calls, objects = self._calls, self._calls.state.objects
+        existing = None if command.name is None else objects.find(command.name)
+        if existing is not None:
+            return self._answer_for_existing(existing, command)
+        if len(objects) >= self._config.max_objects:
+            text = (
+                f"There are {len(objects)} objects in the ensemble, and max_objects is {self._config.max_objects}. "
+                f"Delete some with concoord.delete(...)."
+            )
+            return refuse(Overloaded(text))
+        context = CallContext(calls, session.id, seq, command.owner, 0)
+        answer = objects.create(context, command)
+        waiter = session.parked.get(seq)
+        if waiter is not None:
+            calls.withdraw((waiter,))
+            objects.delete(context.object_id)
+            calls.cancel_timers_of(context.object_id)
+            return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
+        if answer.outcome is not Outcome.VALUE:
+            calls.cancel_timers_of(context.object_id)
+            self._collect((context.object_id,))
+        elif command.name is None:
+            calls.state.keepers.begin(session.id, context.object_id)
+        return answer
+
+    def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
+        if not command.get_if_exists:
+            text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
+            return refuse(ObjectExists(text))
+        if other := self._calls.state.objects.other_origin(existing.name or "", command.origin):
+            text = f"The object called {command.name!r} is a {other}, not a {command.origin}. Use another name."
+            return refuse(ObjectExists(text))
+        return value(existing)
+
+    def _collect(self, object_ids: Iterable[int]) -> None:
+        """Delete the objects that nothing refers to, now that these have lost their last handles or were deleted."""
+        state = self._calls.state
+        garbage: dict[int, None] = {}
+        for object_id in object_ids:
+            group = state.objects.group(object_id)
+            if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
+                found = state.objects.garbage(self._calls.own_context(), group, state.keepers.is_kept)
+                garbage.update(dict.fromkeys(found))
+        self._delete(garbage)
+
+    def _delete(self, object_ids: Collection[int]) -> bool:
+        """Delete objects. Returns whether any of them existed."""
+        state, deleted = self._calls.state, set()
+        for object_id in object_ids:
+            mark(object_id, "__del__", FaultKind.FINALIZER)
+            if state.objects.delete(object_id):
+                deleted.add(object_id)
+        if deleted:
+            self._quarantines.tidy()
+            state.keepers.forget(deleted)
+            self._fail_waiters(deleted, "The object was deleted while this call waited in it.")
+            self._calls.drop_alarms_of_deleted(len(deleted))
+        return bool(deleted)
+
+    def _fail_waiters(self, object_ids: Collection[int], why: str) -> None:
+        """Answer the calls that wait in these objects with ``NoSuchObject``."""
+        calls = self._calls
+        if calls.state.n_parked_in.keys().isdisjoint(object_ids):
+            return
+        gone, sessions = refuse(NoSuchObject(why)), calls.state.sessions
+        waiters = [w for session in sessions.values() for w in session.parked.values() if w.object_id in object_ids]
+        calls.withdraw(waiters)
+        for waiter in waiters:
+            calls.keep(sessions[waiter.session], waiter.seq, gone)

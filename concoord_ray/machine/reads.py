@@ -1,0 +1,74 @@
+"""Answer the reads that call no method of an object: look-ups, listings, and reports of who holds what."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.errors import ConfigurationError, ProtocolViolation
+from concoord_ray.machine.state import ReplicatedState
+from concoord_ray.protocol.commands import Call, Command, DescribeObject, ListObjects, ListUses, Lookup, encode_message
+from concoord_ray.protocol.reports import SessionUses, Uses
+from concoord_ray.store.sessions import Answer
+from concoord_ray.store.table import no_such, no_such_id, refuse, value
+from concoord_ray.store.uses import uses
+
+
+def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
+    """Return the answer to a read, or its encoded report. A command that may change the state is refused."""
+    handler = _HANDLERS.get(type(command))
+    if handler is None:
+        return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
+    return handler(state, command)
+
+
+def uses_of_session(state: ReplicatedState, session_id: int, limit: int) -> bytes | Answer:
+    """Return the encoded ``SessionUses`` of a session, or a refusal if there is no such session."""
+    session = state.sessions.get(session_id)
+    if session is None:
+        text = f"There is no session {session_id}: it has ended, or never was. 'concoord ps' lists those in use."
+        return refuse(ConfigurationError(text))
+    n_used, used = uses((session,), state.objects.info, limit, session_id)
+    return encode_message(SessionUses(session_id, session.description, len(session.parked), n_used, used))
+
+
+def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
+    if command.stored_classes:
+        return value(state.objects.stored_classes(command.object_id))
+    if command.object_id:
+        info = state.objects.info(command.object_id)
+        return no_such_id(command.object_id) if info is None else value(info)
+    info = state.objects.find(command.name)
+    return no_such(command.name) if info is None else value(info)
+
+
+def _list_objects(state: ReplicatedState, command: ListObjects) -> Answer:
+    return value(state.objects.every() if command.unnamed else state.objects.named())
+
+
+def _list_uses(state: ReplicatedState, command: ListUses) -> bytes | Answer:
+    if command.session:
+        return uses_of_session(state, command.session, command.limit)
+    n_used, used = uses(state.sessions.values(), state.objects.info, command.limit)
+    return encode_message(Uses(len(state.objects), len(state.sessions), state.n_parked, n_used, used))
+
+
+def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
+    return state.objects.describe(command, state.sessions.values())
+
+
+def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
+    text = (
+        f"{command.method} is not @readonly, and was not executed. If the object was upgraded, get a new handle with "
+        f"concoord.get."
+    )
+    return refuse(ProtocolViolation(text))
+
+
+_HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
+    Lookup: _look_up,
+    ListObjects: _list_objects,
+    ListUses: _list_uses,
+    DescribeObject: _describe,
+    Call: _refuse_call,
+}

@@ -1,0 +1,237 @@
+"""The replicated state: everything that the state machine carries from one slot to the next.
+
+To add a field that MessagePack can store, declare it in ``_PlainState``; snapshots then contain it. Any other field
+goes into ``ReplicatedState`` without a default, so that ``from_stored`` has to say where it comes from.
+
+Sessions and timers refer to things inside objects, such as waiters and held locks. ``store.groups`` calls these things
+*targets*. The stored state has a ``TargetKey`` in place of each.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from concoord_ray.machine.reply_digests import ReplyDigests
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.commands import Batch, HandleRef, Outcome, Verdict
+from concoord_ray.protocol.intervals import Intervals, Ranges
+from concoord_ray.protocol.owners import Scope
+from concoord_ray.store.deadlines import Deadlines
+from concoord_ray.store.groups import Group, InboundReferences, Stub
+from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
+from concoord_ray.store.table import ObjectTable
+
+#: The id of an object, and the index of a target in the data of that object's group.
+TargetKey = tuple[int, int]
+
+
+class QuarantineCase(msgspec.Struct, array_like=True):
+    """The reason why one object is quarantined."""
+
+    #: The verdict, without its list of objects, which may be long.
+    verdict: Verdict
+    #: The key of the incident that has calls to replay for this object; 0 if there is none.
+    incident: int = 0
+    #: The number of those calls.
+    calls: int = 0
+    #: Objects that share state, or that one such call names together, have the same number. They are resumed together.
+    component: int = 0
+
+
+class Incident(msgspec.Struct, array_like=True):
+    """A stretch of the log that could not be replayed for some objects, and a snapshot of the state before it."""
+
+    snapshot: bytes
+    batches: list[Batch] = []
+    verdicts: list[Verdict] = []
+
+
+class QuarantineState(msgspec.Struct, array_like=True):
+    """The state that ``machine.quarantine`` works on."""
+
+    #: By the id of the quarantined object.
+    cases: dict[int, QuarantineCase] = {}
+    #: By the slot at which the incident's stretch of the log ends, which is ``Verdict.answered_below``.
+    incidents: dict[int, Incident] = {}
+    #: Verdicts that were applied at the slot of their fault, while the later slot that carries them is still ahead.
+    pending: list[Verdict] = []
+
+
+class _PlainState(msgspec.Struct, kw_only=True):
+    """The fields that snapshots store as they are."""
+
+    ensemble: str
+    #: Every slot below this one is executed.
+    next_slot: int = 0
+    #: Ensemble time, and the wall time of ``concoord.now()``. Only the stamps of batches move them (Rule R13).
+    time_ns: int = 0
+    wall_ns: int = 0
+    next_session: int = 1
+    #: The highest fencing token so far.
+    last_token: int = 0
+    #: The size that users asked for, and the slot of their last ``Resize``; None and -1 if they never did.
+    size: Size | None = None
+    resized_slot: int = -1
+    #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
+    stop_sign: bytes = b""
+    #: The slot of the last ``DigestReport``, and the digests of the replies since.
+    digest_slot: int = 0
+    reply_digests: ReplyDigests = msgspec.field(default_factory=ReplyDigests)
+    quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
+
+
+class _StoredSession(msgspec.Struct, array_like=True):
+    id: int
+    nonce: int
+    ttl_ns: int
+    description: str
+    last_slot: int
+    #: Outcome, payload and grants of each answer, by seq.
+    answers: dict[int, tuple[Outcome, bytes, list[TargetKey]]]
+    acknowledged: Ranges
+    parked: dict[int, TargetKey]
+    ended_tasks: list[str]
+    #: The held primitives, by Ray task.
+    holdings: dict[str, list[TargetKey]]
+
+
+class StoredState(_PlainState, kw_only=True):
+    """The state without its objects, as a snapshot stores it. The defaults are the state of a new ensemble."""
+
+    sessions: list[_StoredSession] = []
+    ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool] = msgspec.field(default_factory=lambda: ({}, False))
+    #: The ended sessions that held nothing and waited for nothing.
+    idle_sessions: list[int] = []
+    keepers: tuple[list[int], list[tuple[int, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
+    #: Each timer with its deadline, in the order in which they come due.
+    timers: list[tuple[int, TargetKey]] = []
+    #: The grants of parked calls, each list with the session and seq of its call.
+    grants: list[tuple[int, int, list[TargetKey]]] = []
+
+
+class ReplicatedState(_PlainState, kw_only=True):
+    """The state of one ensemble at one slot."""
+
+    #: ``machine.snapshot`` stores the objects, group by group.
+    objects: ObjectTable
+    sessions: dict[int, Session]
+    ended_sessions: EndedSessions
+    keepers: Keepers
+    timers: Deadlines
+    #: The grants of calls that have no answer yet, by session and seq.
+    grants: dict[tuple[int, int], list[RevocableGrant]]
+
+    # Indexes and totals, which follow from the fields above and are not stored.
+    #: The id of each session, by the nonce with which its client opened it.
+    session_of_nonce: dict[int, int]
+    #: The number of parked calls: in all, and by object, so that a deletion seldom has to search all sessions.
+    n_parked: int
+    n_parked_in: Counter[int]
+    #: The size of the unacknowledged answers of all sessions.
+    kept_bytes: int
+    #: The frozen groups in which a session holds something. ``note_holders`` updates the list.
+    frozen_with_holders: list[Group]
+    #: Whether any object is of a user's class. ``note_code`` updates it.
+    has_user_code: bool
+    #: Why this process could not load an object of a snapshot, by id, until a verdict has frozen the object. No entry
+    #: may execute before that.
+    unreadable: dict[int, str]
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and timers into groups."""
+        return InboundReferences(self.sessions, self.timers, self.grants)
+
+    def note_holders(self, groups: Iterable[Group]) -> None:
+        """Update ``frozen_with_holders``: add those of ``groups`` that belong there, and drop those that do not."""
+        groups = (*self.frozen_with_holders, *groups)
+        self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
+
+    def note_code(self) -> None:
+        """Update ``has_user_code``."""
+        self.has_user_code = any(code.stored.python for code in self.objects.library.codes.values())
+
+    def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
+        """Return the state without its objects, with ``key_of(target)`` in place of each target."""
+        return StoredState(
+            **_plain_fields(self),
+            sessions=[_stored_session(each, key_of) for each in self.sessions.values()],
+            ended_sessions=self.ended_sessions.stored(),
+            idle_sessions=list(self.ended_sessions.idle),
+            keepers=self.keepers.stored(),
+            timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
+            grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
+        )
+
+    @classmethod
+    def from_stored(cls, stored: StoredState, objects: ObjectTable) -> ReplicatedState:
+        """Undo ``to_stored``. Each target is a ``Stub`` until its group is loaded."""
+        stubs: dict[TargetKey, Any] = {}
+
+        def stub_of(key: TargetKey) -> Any:
+            return stubs.get(key) or stubs.setdefault(key, Stub(*key))
+
+        sessions = {each.id: _restored_session(each, stub_of) for each in stored.sessions}
+        timers, ended, keepers = Deadlines(), EndedSessions(), Keepers()
+        for deadline_ns, key in stored.timers:
+            timer = stub_of(key)
+            timer.deadline_ns = deadline_ns
+            timers.set(timer)
+        ended.restore(*stored.ended_sessions)
+        ended.idle = dict.fromkeys(stored.idle_sessions)
+        keepers.restore(*stored.keepers)
+        n_parked_in = Counter(object_id for each in stored.sessions for object_id, _ in each.parked.values())
+        state = cls(
+            **_plain_fields(stored),
+            objects=objects,
+            sessions=sessions,
+            ended_sessions=ended,
+            keepers=keepers,
+            timers=timers,
+            grants={(session, seq): list(map(stub_of, keys)) for session, seq, keys in stored.grants},
+            session_of_nonce={session.nonce: session.id for session in sessions.values()},
+            n_parked=n_parked_in.total(),
+            n_parked_in=n_parked_in,
+            kept_bytes=sum(session.kept_bytes for session in sessions.values()),
+            frozen_with_holders=[],
+            has_user_code=False,
+            unreadable={},
+        )
+        state.note_holders(objects.groups())
+        state.note_code()
+        return state
+
+
+def _plain_fields(state: _PlainState) -> dict[str, Any]:
+    return {name: getattr(state, name) for name in _PlainState.__struct_fields__}
+
+
+def _stored_session(session: Session, key_of: Callable[[Any], TargetKey]) -> _StoredSession:
+    return _StoredSession(
+        session.id,
+        session.nonce,
+        session.ttl_ns,
+        session.description,
+        session.last_slot,
+        {seq: (each.outcome, each.payload, list(map(key_of, each.grants))) for seq, each in session.answers.items()},
+        session.acknowledged.ranges(),
+        {seq: key_of(waiter) for seq, waiter in session.parked.items()},
+        list(session.ended_tasks),
+        {scope.task: list(map(key_of, held)) for scope, held in session.holdings.items()},
+    )
+
+
+def _restored_session(stored: _StoredSession, stub_of: Callable[[TargetKey], Any]) -> Session:
+    session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
+    session.last_slot, session.acknowledged = stored.last_slot, Intervals(stored.acknowledged)
+    for seq, (outcome, payload, grants) in stored.answers.items():
+        session.keep(seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
+    session.parked = {seq: stub_of(key) for seq, key in stored.parked.items()}
+    session.ended_tasks = dict.fromkeys(stored.ended_tasks)
+    for task, held in stored.holdings.items():
+        session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))
+    return session
