@@ -15,7 +15,7 @@ plugins:
         python:
           options:
             extensions: [griffe_sphinx] # Reads the `#:` comments of attributes.
-            filters: ["!^_", "!^concoord_(?!ensemble|faults)"]
+            filters: ["!^_", "!^concoord_(?!ensemble|faults)", "!^object_id$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true

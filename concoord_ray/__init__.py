@@ -24,7 +24,10 @@ __all__ = sorted(_MODULES)  # noqa: PLE0605
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = globals()[name] = getattr(import_module(_MODULES[name]), name)
+    found = getattr(import_module(_MODULES[name]), name)
+    if _MODULES[name].startswith(f"{__name__}.objects."):  # Users get a shipped class with ``@replicated``.
+        found = getattr(import_module(f"{__name__}.api.shipped"), name, found)
+    globals()[name] = found
     return found
 
 

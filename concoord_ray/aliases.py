@@ -1,8 +1,9 @@
 """ConCoord's module names, for objects that were written for it.
 
 ``import concoord`` gives this package, and ``concoord.threadingobject.dsemaphore`` gives the module that has
-``DSemaphore``. No module is loaded twice. This works in every process that has imported ``concoord_ray``, executors
-included. Any other installed module or package called ``concoord`` takes precedence.
+``DSemaphore``. ``concoord.object.bank`` gives ``classic.samples``. No module is loaded twice. This works in every
+process that has imported ``concoord_ray``, executors included. Any other installed module or package called
+``concoord`` takes precedence.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ class AliasFinder(MetaPathFinder):
         package, *module_name = inner.split(".", 1)
         real = ".".join((_PACKAGE, "objects" if package == "object" else package, *module_name)).rstrip(".")
         if find_spec(real) is None:
-            return None
+            real = f"{_PACKAGE}.classic.samples"
+            if package != "object" or inner not in (f"object.{name.lower()}" for name in import_module(real).__all__):
+                return None
         module = import_module(real)
         return ModuleSpec(
             fullname, _AliasLoader(module), origin=module.__file__, is_package=hasattr(module, "__path__")
@@ -68,9 +71,11 @@ class AliasFinder(MetaPathFinder):
 def name_modules_by_class(package: str) -> None:
     """Let each class of a package be imported from a module of its own, as in ConCoord.
 
-    ``objects.rlock`` is then the module that has ``RLock``.
+    ``objects.rlock`` is then the module that has ``RLock``. Only the package itself has a name like ``DRLock``, so
+    ``threadingobject.drlock`` is the package.
     """
     home = sys.modules[package]
     for name in vars(home)["__all__"]:
         module = sys.modules[getattr(home, name).__module__]
-        setattr(home, name.lower(), sys.modules.setdefault(f"{package}.{name.lower()}", module))
+        alias = sys.modules.setdefault(f"{package}.{name.lower()}", module if hasattr(module, name) else home)
+        setattr(home, name.lower(), alias)

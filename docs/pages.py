@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[1]
 SHIPPED = {f"{cls.__module__}.{cls.__name__}": cls for cls in (getattr(objects, name) for name in objects.__all__)}
 #: What users meet without importing it from the top of the package.
 ALSO_PUBLIC = (
-    *("api.decorator.Options", "config.Config", "testing.Faults"),
+    *("runtime.typed.Options", "config.Config", "testing.Faults"),
     *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
 )
 

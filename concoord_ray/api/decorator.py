@@ -19,11 +19,9 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
-    Literal,
     NamedTuple,
     ParamSpec,
     Protocol,
-    TypedDict,
     TypeVar,
     cast,
     overload,
@@ -37,7 +35,6 @@ from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, or_default
 from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
-from concoord_ray.api.typed import Typed
 from concoord_ray.client.calls import GIVES_BACK, current_owner
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
 from concoord_ray.cluster.environment import differing_libraries
@@ -72,6 +69,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help
+from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -88,27 +86,6 @@ _warned: WeakSet[type] = WeakSet()
 
 #: The longest repr of a constructor argument that is stored whole. A longer one is cut, and gets a digest.
 _LONGEST_TEXT = 80
-
-
-class Options(TypedDict, total=False):
-    """The options of ``@replicated(...)`` and ``.options(...)``.
-
-    Ray's other options are accepted if a replicated object does what they are for anyway, as with ``max_restarts``. The
-    rest raise ConfigurationError, which says what to write instead.
-    """
-
-    #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
-    #: exists until no process can reach it any more, as Ray's actors do.
-    name: str | None
-    #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
-    namespace: str | None
-    #: Use the object of that name if there is one, and leave it as it is. A warning says if it has another version of
-    #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
-    get_if_exists: bool
-    #: "detached" keeps even an object without a name until it is deleted.
-    lifetime: Literal["detached", "non_detached"] | None
-    #: The ensemble that has the object.
-    ensemble: str | None
 
 
 class ReplicatedClass(Generic[P, H_co]):
@@ -220,11 +197,12 @@ def _encoded_class(cls: type) -> _EncodedClass:
             class_id = version_of(cls).id
         else:
             class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
-        about = About(class_id)
         if not cls.__module__.startswith(_OURS):
             about = About(
                 class_id, _location(cls), method_help(cls, methods), cls.__module__, _source_digest(cls), PYTHON[1]
             )
+        else:  # Handles find the help of a shipped object by themselves.
+            about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
         last = _last_encoded[cls] = _EncodedClass(encoded, methods, about)
     return last
 

@@ -22,7 +22,6 @@ from typing import Any, TypeVar, cast, get_origin, overload
 import ray
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.api.typed import Typed
 from concoord_ray.cluster import environment, records
 from concoord_ray.cluster.attachment import ask, attachment_to, detach, is_forked
 from concoord_ray.cluster.members import (
@@ -62,6 +61,7 @@ from concoord_ray.protocol.reports import (
 )
 from concoord_ray.ray_private import is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
+from concoord_ray.runtime.typed import Typed
 
 logger = logging.getLogger(__name__)
 

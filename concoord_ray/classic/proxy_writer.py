@@ -173,6 +173,8 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _check_harmless(location: ClassLocation) -> None:
+    if location.source is not None and location.source.is_relative_to(Path(__file__).parents[1]):
+        return  # The classes of this package are trusted.
     if location.source is None:
         raise ConfigurationError(f"The source of {location.name} is not available.")
     try:

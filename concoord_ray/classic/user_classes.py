@@ -24,6 +24,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray import objects
+from concoord_ray.classic import samples
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.introspection import said
 
@@ -220,15 +221,17 @@ def _where_and_what(error: BaseException, place: ClassLocation) -> str:
 
 def _shipped_module(module: str, class_name: str) -> str | None:
     """Return the module of a shipped class by its name here, in ConCoord, or without a package; None if not found."""
-    if class_name not in objects.__all__:
+    package = next((each for each in (objects, samples) if class_name in each.__all__), None)
+    if package is None:
         return None
     inner = module.removeprefix(f"{_OURS}.").removeprefix("concoord.").removeprefix("objects.").removeprefix("object.")
-    home = sys.modules[getattr(objects, class_name).__module__]
-    return home.__name__ if inner in (_OURS, "concoord") or vars(objects).get(inner) is home else None
+    home: str = getattr(package, class_name).__module__
+    neighbours = (name.lower() for name in package.__all__ if getattr(package, name).__module__ == home)
+    return home if inner in (_OURS, "concoord", home.rpartition(".")[2], *neighbours) else None
 
 
 def _shipped_names() -> Iterator[str]:
-    for name in objects.__all__:
+    for name in (*objects.__all__, *samples.__all__):
         yield f"{name.lower()}.{name}"
 
 

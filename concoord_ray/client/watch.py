@@ -3,41 +3,45 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from collections.abc import Callable
+from typing import Any, NoReturn, Protocol, TypeVar
+
+from typing_extensions import override
 
 from concoord_ray.client.calls import PARKS
+from concoord_ray.client.client import Client
 from concoord_ray.errors import CallTimeout
-
-if TYPE_CHECKING:
-    from concoord_ray.client.blocks import ObjectManager
-    from concoord_ray.objects.history import Change
+from concoord_ray.protocol.changes import Change, Watch
+from concoord_ray.protocol.commands import Call
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Watch(Generic[K, V]):
-    """The changes of one object, for ``for`` or ``async for`` in one thread or task. It need not be closed."""
+class Watched(Protocol):
+    """The handle or proxy of a watched object."""
 
-    def __init__(self, watched: ObjectManager, after: int, timeout: float | None) -> None:
-        #: The version of the last change that it has yielded; at first, the one that it starts after.
+    def concoord_caller(self) -> tuple[Client, Callable[[str, tuple[Any, ...], dict[str, Any]], Call]]:
+        """Return the client, and a function that makes a command from a method's name and arguments."""
+
+
+class _WatchByCalls(Watch[K, V]):
+    """Calls ``changes`` whenever it has yielded all changes that it has received."""
+
+    def __init__(self, watched: Watched, after: int, timeout: float | None) -> None:
         self.version = after
         self._watched = watched
         self._timeout_s = timeout
         self._received: deque[Change[K, V]] = deque()
 
-    def __iter__(self) -> Watch[K, V]:
-        return self
-
-    def __aiter__(self) -> Watch[K, V]:
-        return self
-
+    @override
     def __next__(self) -> Change[K, V]:
         if not self._received:
             client, make = self._watched.concoord_caller()
             self._received += client.call(make("changes", (self.version, self._timeout_s), {}), flags=PARKS)
         return self._take()
 
+    @override
     async def __anext__(self) -> Change[K, V]:
         if not self._received:
             client, make = self._watched.concoord_caller()
@@ -54,20 +58,20 @@ class Watch(Generic[K, V]):
 class WatchMethod:
     """The ``watch`` method of a handle or proxy."""
 
-    def __init__(self, watched: ObjectManager) -> None:
+    def __init__(self, watched: Watched) -> None:
         self._watched = watched
 
     def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
-        """Start a watch. This blocks for one call, from which on the object keeps its history."""
+        """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
         latest = client.call(make("version", (), {}))
-        return Watch(self._watched, latest if after is None else after, timeout)
+        return _WatchByCalls(self._watched, latest if after is None else after, timeout)
 
     async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
-        """Do the same without blocking."""
+        """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
         latest = await client.call_async(make("version", (), {}))
-        return Watch(self._watched, latest if after is None else after, timeout)
+        return _WatchByCalls(self._watched, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Refuse: the iterator belongs to this process."""

@@ -1,70 +1,52 @@
-"""The package's ready-made objects as plain classes; ``concoord_ray`` exports replicated versions."""
+"""The shipped objects: locks, queues, maps and the like. Each is one plain class in a module of this folder.
 
+A class is shipped if it derives from ``bases.Shipped`` and ``concoord_ray/__init__.pyi`` lists it. There is no other
+list. ``objects.Lock`` is the plain class, and ``concoord.Lock`` is a subclass of it with ``@replicated``.
+
+Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
+"""
+
+from importlib import import_module
+from typing import Any
+
+from concoord_ray import _MODULES
 from concoord_ray.aliases import name_modules_by_class
-from concoord_ray.objects.synchronization import (
-    Barrier,
-    BoundedSemaphore,
-    Condition,
-    CountDownLatch,
-    Election,
-    Event,
-    LifoQueue,
-    Lock,
-    PriorityQueue,
-    Queue,
-    RateLimiter,
-    RLock,
-    RWLock,
-    Semaphore,
-)
-from concoord_ray.objects.values import (
-    AtomicLong,
-    AtomicReference,
-    Bank,
-    BinaryTree,
-    Counter,
-    Dict,
-    JobManager,
-    Log,
-    Map,
-    Membership,
-    MeshMembership,
-    NameserverCoord,
-    Pinger,
-    Set,
-    Stack,
-)
+from concoord_ray.objects.bases import Shipped
+from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, stored
 
-__all__ = [
-    "AtomicLong",
-    "AtomicReference",
-    "Bank",
-    "Barrier",
-    "BinaryTree",
-    "BoundedSemaphore",
-    "Condition",
-    "CountDownLatch",
-    "Counter",
-    "Dict",
-    "Election",
-    "Event",
-    "JobManager",
-    "LifoQueue",
-    "Lock",
-    "Log",
-    "Map",
-    "Membership",
-    "MeshMembership",
-    "NameserverCoord",
-    "Pinger",
-    "PriorityQueue",
-    "Queue",
-    "RLock",
-    "RWLock",
-    "RateLimiter",
-    "Semaphore",
-    "Set",
-    "Stack",
-]
+
+def _find_shipped() -> dict[str, type]:
+    names = (name for name, module in _MODULES.items() if module.startswith(f"{__name__}."))
+    found = {name: getattr(import_module(_MODULES[name]), name) for name in names}
+    return {name: cls for name, cls in found.items() if isinstance(cls, type) and issubclass(cls, Shipped)}
+
+
+def _subclass(plain: type) -> type:
+    """Return an empty subclass for ``api.shipped`` to decorate, since a decorated class refuses ``Lock()``."""
+    tagged = reduce_tagged(plain)
+    if tagged is None:
+        raise TypeError(f'{plain.__name__} is stored in snapshots: put @stored("{plain.__name__}") above its class.')
+    tag, version = tagged[1]
+    members = {
+        "__module__": f"{PACKAGE}.api.shipped",
+        "__doc__": plain.__doc__,
+        "__class_getitem__": classmethod(lambda cls, _: cls),  # ``Map[str, int]`` is only for type checkers.
+    }
+    return stored(f"replicated {tag}", version=version)(type(plain.__name__, (plain,), members))
+
+
+#: The plain classes, by their public names.
+PLAIN = _find_shipped()
+#: The subclass of each plain class. They are made here because executors need them too.
+SUBCLASSES = {plain: _subclass(plain) for plain in dict.fromkeys(PLAIN.values())}
+
+__all__ = sorted(PLAIN)  # noqa: PLE0605
+
+
+def __getattr__(name: str) -> Any:
+    if name not in PLAIN:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return PLAIN[name]
+
 
 name_modules_by_class(__name__)

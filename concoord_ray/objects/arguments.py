@@ -11,6 +11,7 @@ TIMEOUT_MAX_S = 9223372036.0
 def lock_timeout_s(blocking: bool, timeout: float) -> float | None:
     """Return the timeout of a lock's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
+        _refuse_none(blocking)
         if timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")
         return 0.0
@@ -24,6 +25,7 @@ def lock_timeout_s(blocking: bool, timeout: float) -> float | None:
 def semaphore_timeout_s(blocking: bool, timeout: float | None) -> float | None:
     """Return the timeout of a semaphore's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
+        _refuse_none(blocking)
         if timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         return 0.0
@@ -33,6 +35,25 @@ def semaphore_timeout_s(blocking: bool, timeout: float | None) -> float | None:
 def wait_timeout_s(timeout: float | None) -> float | None:
     """Return the timeout of a condition's, event's or barrier's ``wait(timeout)``; None means forever."""
     return None if timeout is None else _bounded(max(0.0, timeout))
+
+
+def queue_timeout_s(block: bool, timeout: float | None) -> float | None:
+    """Return the timeout of a queue's ``put`` or ``get``. As in ``queue.Queue``, it is ignored unless ``block``."""
+    if not block:
+        _refuse_none(block)
+        return 0.0
+    if timeout is not None and timeout < 0:
+        raise ValueError("'timeout' must be a non-negative number")
+    return wait_timeout_s(timeout)
+
+
+def _refuse_none(blocking: bool | None) -> None:
+    """Refuse a ``_concoord_command`` that was None: it has landed in ``blocking``, and the call would not wait."""
+    if blocking is None:
+        raise TypeError(
+            "whether to block must be True or False, not None. If this is _concoord_command, leave it out: it is not "
+            "needed."
+        )
 
 
 def _bounded(timeout: float) -> float:

@@ -1,4 +1,4 @@
-"""The recent changes of an object, and the calls that wait for the next; after etcd's watch.
+"""The recent changes of an object, and the calls that wait for the next change. It is modelled on etcd's watch.
 
 Invariants: versions count up from 1 without gaps; the changes from version 1 on add up to the object's contents; a
 reader gets every change after its version, or ``HistoryLost``; the changes of the latest write are never dropped.
@@ -10,51 +10,43 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
+
+from typing_extensions import override
 
 from concoord_ray.errors import HistoryLost
 from concoord_ray.objects.arguments import wait_timeout_s, whole_number
+from concoord_ray.objects.bases import ShippedContainer
+from concoord_ray.protocol.changes import Change, Watch
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
+from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
-
-if TYPE_CHECKING:
-    from concoord_ray.client.watch import Watch
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 _DEFAULT_WRITES = 1000
-#: A write counts as the size of its arguments in the log, on which replicas agree, and some more for each change.
+#: The most bytes of a history. The size of a write is that of its arguments in the log, on which all replicas agree,
+#: plus ``_CHANGE_BYTES`` for each of its changes.
 _MAX_BYTES = 32 << 20
 _CHANGE_BYTES = 200
 _CHANGES_PER_REPLY = 100
 
 
-@dataclass(frozen=True)
-class Change(Generic[K, V]):
-    """One change of a ``Map`` or an ``AtomicReference``."""
-
-    #: One more than that of the object's previous change. ``watch(after=version)`` resumes here.
-    version: int
-    #: None for an ``AtomicReference``.
-    key: K
-    #: The new value; None if the entry is deleted.
-    value: V | None
-    #: Whether the entry was removed, or has expired.
-    deleted: bool = False
-
-
+@stored("WriteRecord")
 @dataclass
-class _Write:
+class _WriteRecord:
     """The changes that one call, or one expiry, has made."""
 
-    #: Session, seq and time.
+    #: The call's session and seq, and its ensemble time.
     call: tuple[int, int, int]
     size_bytes: int
     changes: int = 0
 
 
+@stored("History")
 class History(Primitive):
     """The changes of the last ``max_writes`` writes of one object."""
 
@@ -62,7 +54,7 @@ class History(Primitive):
         self.version = 0
         self.max_writes = _DEFAULT_WRITES
         self._changes: dict[int, Change[Any, Any]] = {}
-        self._writes: deque[_Write] = deque()
+        self._writes: deque[_WriteRecord] = deque()
         self._size_bytes = 0
         self._queue = WaitQueue()
 
@@ -71,7 +63,7 @@ class History(Primitive):
         context = current()
         call = context.session, context.seq, context.effects.time_ns
         if not self._writes or self._writes[-1].call != call:
-            self._writes.append(_Write(call, context.argument_bytes))
+            self._writes.append(_WriteRecord(call, context.argument_bytes))
             self._size_bytes += context.argument_bytes
         self._writes[-1].changes += 1
         self.version += 1
@@ -96,7 +88,7 @@ class History(Primitive):
         self._changes[self.version] = replace(latest, value=current().effects.copy(self.object_id, latest.value))
 
     def after(self, version: int, timeout_s: float | None) -> list[Change[Any, Any]]:
-        """Return the next changes after a version, or PARKED to be returned."""
+        """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
         earliest = self.version - len(self._changes)
         if not earliest <= version <= self.version:
             why = "This reader has fallen behind; keep_history() keeps more"
@@ -112,41 +104,49 @@ class History(Primitive):
             return parked
         return [self._changes[each] for each in range(version + 1, self.version + 1)[:_CHANGES_PER_REPLY]]
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
         return (self._queue,)
 
+    @override
     def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
-        """See ``Primitive``."""
         return []
 
 
-class Watchable(Generic[K, V]):
+class Watchable(ShippedContainer, Generic[K, V]):
     """Base of objects that can be watched. The first call of one of these methods starts the object's history."""
 
     _history: History | None = None
 
+    @method
     @in_caller
     def watch(self, after: int | None = None, *, timeout: float | None = None) -> Watch[K, V]:
         """Return an iterator, for ``for`` and ``async for``, over the changes from now on, or ``after`` a version.
 
         It yields each ``Change`` once and in order, across changes of leader. It raises HistoryLost if the next one is
-        no longer kept, and CallTimeout after ``timeout`` seconds without one. Errors do not move it, so a retry is
-        safe. An object's history begins at its first watch, with one change for each value that it has then.
+        no longer kept, and CallTimeout after ``timeout`` seconds without one. After an error the iterator is
+        where it was, so a retry is safe. An object's history begins when it is first watched, with one change for each
+        value that the object has then.
         """
         raise OnlyByHandle
 
+    @method
     @blocking
     def changes(self, after: int, timeout: float | None = None) -> list[Change[K, V]]:
-        """Wait for changes ``after`` a version, and return up to 100; none after ``timeout`` seconds. See ``watch``."""
+        """Wait for changes ``after`` a version, and return up to 100; an empty list after ``timeout`` seconds."""
         return self._watched().after(whole_number(after, "after"), wait_timeout_s(timeout))
 
+    @method
     def version(self) -> int:
         """Return the version of the latest change, for ``watch(after=...)``."""
         return self._watched().version
 
+    @method
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
-        """Keep the changes of so many calls for readers that are behind; of fewer, if their arguments exceed 32 MB."""
+        """Keep the changes of the last ``writes`` calls, for watchers that are behind.
+
+        Fewer are kept if the arguments of these calls exceed 32 MB together.
+        """
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")
         self._watched().max_writes = writes

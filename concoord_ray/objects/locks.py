@@ -1,70 +1,93 @@
-"""The replicated locks, conditions, events, latches and barriers, like ``threading``'s with FIFO order.
+"""Locks, conditions and elections. The locks and the condition have the methods of those in ``threading``.
 
-All are granted, and wake their waiters, first come, first served. A lock is released when its holder ends. An owner is
-a process, thread, asyncio task and Ray task, as ``concoord_ray.client.calls`` tells them apart.
+All of them serve their calls first come, first served. A lock is released when its holder's process or Ray task ends.
+The holder is an *owner*: one thread or asyncio task, within one process and Ray task (``protocol.owners``).
 
-**DLock, DRLock.** At most one owner holds a lock at a time. Each grant has a token above all earlier ones of the whole
-ensemble. No call waits for a free lock, unless it also waits for others that are not free. Calls that await the end of
-a grant are answered before the next grant. On request a lock lingers: it stays taken for some time after its holder has
-ended (the lock-delay of Chubby and Consul). Meanwhile only a caller with the holder's name gets it: the same program,
-started again.
+A lock cannot stop a holder that was paused from writing after it has lost the lock. So each grant has a fencing token.
+Pass the token to whatever the lock protects, and refuse older tokens there.
+
+**Lock, RLock.** At most one owner holds a lock at a time. Each grant has a token above all earlier ones of the whole
+ensemble. No call waits for a free lock, unless it also waits for other locks that are not free. Calls of ``lost`` are
+answered before the next grant. On request a lock lingers: it stays taken for some time after its holder has ended (the
+lock-delay of Chubby and Consul). Meanwhile only a caller with the holder's name gets it, which is meant for the same
+program, started again.
 
 **DMultiLock.** A call is in the queue of each of its locks, and gets all of them in the command that frees the last.
 Until then it reserves none: a lock that becomes free alone goes to the next call that can proceed. So such a call is
 never part of a deadlock, whatever others hold or wait for. The price is that others may overtake it.
 
-**DCondition.** ``wait`` releases the lock, whatever its depth, and waits in the condition's queue. A notification, or
+**Condition.** ``wait`` releases the lock, whatever its depth, and waits in the condition's queue. A notification, or
 the timeout, moves the waiter to the lock's queue, and its call is answered when it has the lock again. Deviation from
 ``threading``: a wait that is cancelled, or whose process ends, does not take the lock again, since nobody would release
-it. If it had been notified, the notification goes to the next waiter: none is lost.
+the lock. If that wait had been notified, the notification goes to the next waiter, so no notification is lost.
 
-**DRWLock.** Many readers or one writer. New calls queue behind waiting ones, so that neither side starves, and no call
-waits that could have the lock. An owner holds it once, or waits for it once, and not both: two reads would share one
-hold, which the first release, or the cancellation of either call, would end for both; and an owner that holds the lock
-and acquires it again would wait for itself.
-
-**DBarrier.** Fewer than ``parties`` calls wait. The last party empties the barrier within its own command, so no call
-of the next round mixes with this one. A waiter that times out breaks the barrier for all; a broken one has no waiters
-until it is reset. Deviation from ``threading``: a waiter that is cancelled, or whose process ends, only leaves one
-waiter fewer (like ``asyncio.Barrier``), and another caller can take its part.
+**RWLock.** Many readers hold the lock, or one writer. New calls queue behind waiting ones, so that neither side
+starves. The first call in the queue never waits if it could have the lock. An owner that holds the lock, or waits for
+it, cannot ask for it again. Two reads of one owner would share one hold, and the first release, or the cancellation of
+either call, would end it for both. A writer that asked again would wait for itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from enum import Enum
 from typing import Any, NamedTuple, cast
 
-from concoord_ray.errors import BrokenBarrierError
-from concoord_ray.objects.arguments import at_least_one, lock_timeout_s, wait_timeout_s, whole_number
+from typing_extensions import override
+
+from concoord_ray.objects.arguments import (
+    lock_timeout_s,
+    wait_timeout_s,
+    whole_number,
+)
+from concoord_ray.objects.bases import (
+    Enterable,
+    Shipped,
+    ShippedPrimitive,
+    ignoring_command,
+)
 from concoord_ray.protocol.owners import Owner, Scope
-from concoord_ray.protocol.reports import Inspection
+from concoord_ray.protocol.reports import Holder, Inspection, Waiting
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Primitive, Waiter, current
 from concoord_ray.runtime.inspection import inspect
-from concoord_ray.runtime.waiting import PARKED, Raised, SeveralQueues, WaitQueue
+from concoord_ray.runtime.methods import (
+    Block,
+    OnlyByHandle,
+    awaits_loss,
+    gives_back,
+    in_caller,
+    readonly,
+    takes,
+)
+from concoord_ray.runtime.typed import method
+from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 
 
-class Claim(NamedTuple):
-    """The grant that a waiting call asks for."""
+@stored("LockRequest")
+class _LockRequest(NamedTuple):
+    """The details of a call that asks for a lock."""
 
     #: Whether the result is the grant's token instead of True.
     fenced: bool = False
     depth: int = 1
-    #: For a ``Condition.wait`` that needs its lock again: its result, and the token that its caller knows.
+    #: These two are for a ``Condition.wait`` that needs its lock again: the result of the wait, and the token that its
+    #: caller got from ``acquire``.
     result: bool = True
     known_token: int | None = None
-    #: Time that the lock stays taken after its holder's end.
+    #: How long the lock stays taken after its holder has ended.
     linger_s: float = 0.0
     #: All requested locks, if there are several.
-    locks: tuple[DLock, ...] = ()
+    locks: tuple[Lock, ...] = ()
 
 
-_CLAIM, _FENCED_CLAIM = Claim(), Claim(fenced=True)
+_REQUEST, _FENCED_REQUEST = _LockRequest(), _LockRequest(fenced=True)
 
 
-class Grant(NamedTuple):
-    """A grant to a call, to be undone if the call is cancelled."""
+@stored("LockGrant")
+class _LockGrant(NamedTuple):
+    """The record of a grant, by which it is undone if its call is cancelled."""
 
     token: int
     depth: int
@@ -72,10 +95,14 @@ class Grant(NamedTuple):
     notified: bool
 
 
-class DLock(Primitive):
-    """A mutual exclusion lock for use inside replicated objects.
+@stored("Lock")
+class Lock(ShippedPrimitive, Enterable[int]):
+    """A mutual exclusion lock, granted first come, first served. Any process may release it, as in ``threading``.
 
-    As in ``threading``, any caller may release it, and its holder waits if it acquires it again.
+    When a process ends, the locks that it holds are released: at once if its end is noticed, else within
+    ``session_ttl_s``. Retries are safe: a retried call takes or releases the lock once.
+
+    Use ``with lock as token:``, or with arguments ``with lock.holding(timeout=5, name="nightly build") as token:``.
     """
 
     def __init__(self) -> None:
@@ -88,94 +115,127 @@ class DLock(Primitive):
         self._linger_s = 0.0
         #: Set while the holder has ended and the lock lingers.
         self._lingering: Alarm | None = None
-        #: Calls of ``acquire``, and condition waits that need their lock again, each with its ``Claim``.
-        self.queue = WaitQueue()
+        #: Calls of ``acquire``, and condition waits that need their lock again, each with its ``_LockRequest``.
+        self._queue = WaitQueue()
         #: Calls of ``lost``.
         self._watchers = WaitQueue()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {'locked' if self.locked() else 'unlocked'}>"
+        return f"<{self._shown_name()} {'unlocked' if self._holder is None else 'locked'}>"
 
+    @method
+    @takes
+    def acquire(
+        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, linger: float = 0.0
+    ) -> bool:
+        """Acquire the lock. Return True, or False if it is not free, or not within ``timeout`` seconds.
+
+        ``inspect()`` shows the caller by its ``name``. With ``linger``, the lock stays taken for that many seconds
+        after the caller's process or Ray task has ended without releasing it. Meanwhile only a caller of the same
+        ``name`` gets it, at once and with a new token. That is meant for the same program, started again.
+        """
+        current().name_caller(name)
+        request = _REQUEST if linger == 0.0 else _LockRequest(linger_s=wait_timeout_s(linger) or 0.0)
+        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), request))
+
+    @method
+    @takes
+    def acquire_fenced(
+        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, linger: float = 0.0
+    ) -> int:
+        """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
+        current().name_caller(name)
+        request = (
+            _FENCED_REQUEST if linger == 0.0 else _LockRequest(fenced=True, linger_s=wait_timeout_s(linger) or 0.0)
+        )
+        return self._acquire(lock_timeout_s(blocking, timeout), request)
+
+    @method
+    @in_caller
+    def holding(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
+        """Use as ``with lock.holding(...) as token:``, or with ``async with``, to pass arguments to ``with lock``.
+
+        Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments are those of ``acquire``.
+        """
+        raise OnlyByHandle
+
+    @method
+    @gives_back
+    def release(self, token: int | None = None) -> None:
+        """Release the lock. Raises RuntimeError if it is not locked, or if ``token`` is not the present grant's."""
+        self._leave(token)
+        self._admit()
+
+    @method
+    @readonly
     def locked(self) -> bool:
         """Return whether the lock is held."""
         return self._holder is not None
 
-    @property
-    def holder_name(self) -> str | None:
-        """The name that the holder has given."""
-        return None if self._holder is None else self._holder.label
+    @method
+    @awaits_loss
+    def lost(self, token: int | None = None) -> bool:
+        """Wait until a grant ends: the one with this ``token``, or by default the present one of the caller's process.
 
-    def is_owned_by(self, owner: Owner) -> bool:
-        """Return whether this owner holds the lock."""
-        return self._holder == owner
-
-    def acquire(
-        self,
-        _concoord_command: CallContext | None = None,
-        blocking: bool = True,
-        timeout: float = -1,
-        linger: float = 0.0,
-    ) -> bool:
-        """Acquire the lock. Return True, False if it was not free in ``timeout`` s, or PARKED to be returned.
-
-        The lock stays taken for ``linger`` seconds after the end of the caller's process or Ray task.
-        """
-        claim = _CLAIM if linger == 0.0 else Claim(linger_s=wait_timeout_s(linger) or 0.0)
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), claim))
-
-    def acquire_fenced(
-        self,
-        _concoord_command: CallContext | None = None,
-        blocking: bool = True,
-        timeout: float = -1,
-        linger: float = 0.0,
-    ) -> int:
-        """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
-        claim = _FENCED_CLAIM if linger == 0.0 else Claim(fenced=True, linger_s=wait_timeout_s(linger) or 0.0)
-        return self._acquire(lock_timeout_s(blocking, timeout), claim)
-
-    def release(self, _concoord_command: CallContext | None = None, token: int | None = None) -> None:
-        """Release the lock, and grant it to the first in the queue.
-
-        Raises RuntimeError if it is not locked, or if ``token`` is given and is not the present grant's.
-        """
-        self.leave(token)
-        self.admit()
-
-    def lost(self, _concoord_command: CallContext | None = None, token: int | None = None) -> bool:
-        """Wait until a grant ends: the one with this token, or by default the present one of the caller's process.
-
-        Return True if it was taken away, False if it was released. Raises RuntimeError if there is no such grant.
+        Return True if it was taken away (its session expired, its Ray task ended, ``force_release``), or if this
+        process cannot keep its lease; False if it was released. Raises RuntimeError if there is no such grant.
         """
         mine = self._holder is not None and self._holder.session == current().session
         if self._holder is None or not (mine if token is None else self._is_current(token)):
             raise RuntimeError("cannot await the loss of a lock that is not held")
         return cast("bool", self._watchers.park(self))
 
-    def force_release(self, _concoord_command: CallContext | None = None) -> bool:
+    @method
+    def force_release(self) -> bool:
         """Release the lock for its holder, whose token is stale from then on. Return False if nobody holds it."""
         if self._holder is None:
             return False
         effects = current().effects
         effects.changing()
         self._token = effects.next_token()
-        self.free(taken=True)
+        self._free(taken=True)
         return True
 
+    @method
+    @readonly
     def inspect(self) -> Inspection:
-        """Return who holds the lock, and who waits."""
+        """Return who holds the lock, since when and with which token, and who waits."""
         return inspect(self, self._watchers)
+
+    # ``MultiLock`` calls these on the first of its locks.
+
+    @method
+    @takes
+    def acquire_all(
+        self,
+        others: Iterable[Any],
+        fenced: bool = True,
+        blocking: bool = True,
+        timeout: float = -1,
+        *,
+        name: str | None = None,
+    ) -> int:
+        """Acquire this lock and the others, all or none. Return one token for all (True if not ``fenced``), or 0."""
+        current().name_caller(name)
+        locks = DMultiLock([self, *others])
+        return (locks.acquire_fenced if fenced else locks.acquire)(blocking=blocking, timeout=timeout)
+
+    @method
+    @gives_back
+    def release_all(self, others: Iterable[Any], token: int | None = None) -> None:
+        """Release this lock and the others. If one was not held any more, release the others and raise RuntimeError."""
+        DMultiLock([self, *others]).release(token=token)
 
     # Steps that ``DMultiLock`` applies to each of its locks.
 
-    def leave(self, token: int | None) -> None:
+    def _leave(self, token: int | None) -> None:
         """Release the lock without granting it to the next call yet."""
-        if not self.locked():
+        if self._holder is None:
             raise RuntimeError("release unlocked lock")
         self._check_token(token)
         self._end_grant(taken=False)
 
-    def undo(self, grant: Grant) -> None:
+    def _undo(self, grant: _LockGrant) -> None:
         """Undo the grant of a cancelled call without granting the lock to the next call yet."""
         if self._holder is not None and self._token == grant.token:
             current().effects.changing()
@@ -183,111 +243,126 @@ class DLock(Primitive):
             if self._depth <= 0:
                 self._end_grant(taken=False)
 
-    def admit(self) -> bool:
+    def _admit(self) -> bool:
         """Grant the lock, if it is free, to the next call that can have it. Return whether there was one."""
-        waiter = None if self.locked() else self.next_waiter()
-        if waiter is None or any(lock.next_waiter() is not waiter for lock in waiter.note.locks):
+        waiter = self._next_waiter() if self._holder is None else None
+        if waiter is None or any(lock._next_waiter() is not waiter for lock in waiter.note.locks):
             return False
         self._hand_to(waiter)
         return True
 
-    def next_waiter(self) -> Waiter | None:
+    def _next_waiter(self) -> Waiter | None:
         """Return the first call in the queue that waits for no lock that is held."""
-        first = self.queue.turn()
+        first = self._queue.turn()
         if first is None or not first.note.locks:
             return first
         waits = current().effects.waits
-        return next((each for each in self.queue if _is_free(each.note.locks) and waits(each)), None)
+        return next((each for each in self._queue if _is_free(each.note.locks) and waits(each)), None)
 
-    def grant(self, call: CallContext | Waiter, claim: Claim, primitive: Primitive) -> int:
-        """Grant a call this lock, or all that it claims. Return its result. ``primitive`` undoes a cancelled grant."""
+    def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
+        """Grant this lock to a call, or all locks of its request, and return the call's result.
+
+        If the call is cancelled later, ``primitive._give_back`` undoes the grant.
+        """
         effects = current().effects
         effects.changing()
         token = effects.next_token()
-        for lock in claim.locks or (self,):
-            lock.begin_grant(call.owner, claim, token)
-        notified = claim.known_token is not None and claim.result
-        effects.granted(call.session, call.seq, primitive, Grant(token, claim.depth, notified))
-        return token if claim.fenced else claim.result
+        for lock in request.locks or (self,):
+            lock._begin_grant(call.owner, request, token)
+        notified = request.known_token is not None and request.result
+        effects.granted(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
+        return token if request.fenced else request.result
 
-    def begin_grant(self, owner: Owner, claim: Claim, token: int) -> None:
-        """Make this the owner of the lock."""
+    def _begin_grant(self, owner: Owner, request: _LockRequest, token: int) -> None:
+        """Make ``owner`` the holder of the lock."""
         effects = current().effects
         self._holder = owner
-        self._depth = claim.depth
+        self._depth = request.depth
         self._token = token
-        self._known_token = claim.known_token
+        self._known_token = request.known_token
         self._since_ns = effects.time_ns
-        self._linger_s = claim.linger_s
+        self._linger_s = request.linger_s
         effects.holds(owner.scope, self)
 
-    # For ``DCondition``.
+    # Steps that ``Condition`` applies to its lock.
 
-    def give_up(self) -> Claim:
-        """Release the lock, whatever its depth. Return the claim by which its holder gets it again as it was."""
+    def _is_owned_by(self, owner: Owner) -> bool:
+        """Return whether this owner holds the lock."""
+        return self._holder == owner
+
+    def _give_up(self) -> _LockRequest:
+        """Release the lock, whatever its depth. Return the request by which its holder gets it again as it was."""
         known = self._token if self._known_token is None else self._known_token
-        claim = Claim(depth=self._depth, known_token=known, linger_s=self._linger_s)
-        self.free(taken=False)
-        return claim
+        request = _LockRequest(depth=self._depth, known_token=known, linger_s=self._linger_s)
+        self._free(taken=False)
+        return request
 
-    def readmit(self, waiter: Waiter, claim: Claim) -> Any:
-        """Grant the lock to a waiter from a condition's queue: return its result, or PARKED if it has to queue here."""
+    def _readmit(self, waiter: Waiter, request: _LockRequest) -> Any:
+        """Grant the lock to a waiter that has left a condition's queue, and return the result of its call.
+
+        If the lock is held, append the waiter to the lock's queue instead, and return PARKED.
+        """
         if self._holder is None:
-            return self.grant(waiter, claim, waiter.primitive)
-        waiter.note = claim
+            return self._grant(waiter, request, waiter.primitive)
+        waiter.note = request
         waiter.deadline_ns = None
-        self.queue.append(waiter)
+        self._queue.append(waiter)
         return PARKED
 
-    def free(self, *, taken: bool) -> None:
+    def _free(self, *, taken: bool) -> None:
         """End the present grant, and grant the lock to the next call."""
         self._end_grant(taken=taken)
-        self.admit()
+        self._admit()
 
-    # The interface of ``Primitive``.
+    # The hooks of ``Primitive``.
 
+    @override
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """See ``Primitive``."""
         if self._holder is None:
             return 0, ()
         return 1, (Held(self._holder, self._since_ns, self._token, self._depth),)
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``. Calls of ``lost`` do not wait for a grant."""
-        return (self.queue,)
+        """Return only the queue of acquires, since calls of ``lost`` do not wait for a grant."""
+        return (self._queue,)
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. The result is False, or 0 for a token."""
+        """Return False, or 0 if the call asked for a token."""
         return 0 if waiter.note.fenced else False
 
+    @override
     def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``."""
-        self.undo(grant)
-        self.admit()
+        self._undo(grant)
+        self._admit()
 
+    @override
     def _losing(self, scope: Scope) -> None:
-        """See ``Primitive``."""
         if self._holder is not None and self._holder.scope == scope:
             self._tell_watchers(True)
 
+    @override
     def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``."""
         if self._holder is None or self._holder.scope != scope:
             return
         if not self._linger_s:
-            self.free(taken=True)
+            self._free(taken=True)
             return
         waits = current().effects.waits
-        heir = next((each for each in self.queue if self._is_heir(each.owner, each.note) and waits(each)), None)
-        if heir is None:
+        successor = next(
+            (each for each in self._queue if self._may_take_over(each.owner, each.note) and waits(each)), None
+        )
+        if successor is None:
             self._lingering = current().effects.alarm(self, self._linger_s)
         else:
             self._end_grant(taken=True)
-            self._hand_to(heir)
+            self._hand_to(successor)
 
+    @override
     def _rings(self, alarm: Alarm) -> None:
-        """See ``Primitive``. The lingering is over."""
-        self.free(taken=True)
+        """Free the lock, which has lingered long enough."""
+        self._free(taken=True)
 
     def _end_grant(self, *, taken: bool) -> None:
         effects = current().effects
@@ -303,16 +378,16 @@ class DLock(Primitive):
 
     def _hand_to(self, waiter: Waiter) -> None:
         waiter.queue.remove(waiter)
-        self.queue.wake(waiter, self.grant(waiter, waiter.note, waiter.primitive))
+        self._queue.wake(waiter, self._grant(waiter, waiter.note, waiter.primitive))
         self._admit_others_of(waiter)
 
-    def _is_heir(self, owner: Owner, claim: Claim) -> bool:
+    def _may_take_over(self, owner: Owner, request: _LockRequest) -> bool:
         """Return whether a caller has the holder's name, and may take over a lingering lock."""
         assert self._holder is not None
-        return owner.label is not None and owner.label == self._holder.label and not claim.locks
+        return owner.label is not None and owner.label == self._holder.label and not request.locks
 
     def _admit_others_of(self, waiter: Waiter) -> None:
-        """Do nothing: other calls of the waiter's owner wait on."""
+        """Do nothing: other calls of the waiter's owner keep waiting. Only an RLock grants them too."""
 
     def _is_current(self, token: int) -> bool:
         return token in (self._token, self._known_token)
@@ -321,14 +396,14 @@ class DLock(Primitive):
         if token is not None and not self._is_current(token):
             raise RuntimeError(f"stale release: token {token} was followed by token {self._token}")
 
-    def _acquire(self, timeout_s: float | None, claim: Claim) -> int:
-        if self._lingering is not None and self._is_heir(current().owner, claim):
+    def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
+        if self._lingering is not None and self._may_take_over(current().owner, request):
             self._end_grant(taken=True)
         if self._holder is None:
-            return self.grant(current(), claim, self)
+            return self._grant(current(), request, self)
         if timeout_s == 0:
-            return 0 if claim.fenced else False
-        parked: int = self.queue.park(self, timeout_s=timeout_s, note=claim)
+            return 0 if request.fenced else False
+        parked: int = self._queue.park(self, timeout_s=timeout_s, note=request)
         return parked
 
     def _tell_watchers(self, taken: bool) -> None:
@@ -336,37 +411,39 @@ class DLock(Primitive):
             self._watchers.wake(watcher, taken)
 
 
-class DRLock(DLock):
-    """A re-entrant lock for use inside replicated objects. All levels of one holding have one token.
+@stored("RLock")
+class RLock(Lock):
+    """A re-entrant lock: its owner may acquire it again, and must release it as often. Only its owner may release it.
 
-    ``release`` releases one level, and raises RuntimeError if the caller does not own the lock.
-
-    If an owner has several calls waiting, all are granted with the first: otherwise the owner would wait for itself.
+    The owner is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
+    another, it is a new owner. Acquiring the lock again gives the same token.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        #: Number of waiting acquires by owner.
+        #: The number of waiting acquires of each owner. When the first is granted, so are the others: otherwise the
+        #: owner would wait for itself.
         self._acquires: dict[Owner, int] = {}
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {'locked' if self.locked() else 'unlocked'} count={self._depth}>"
+        return f"<{self._shown_name()} {'unlocked' if self._holder is None else 'locked'} count={self._depth}>"
 
-    # The interface of ``Primitive``.
+    # The hooks of ``Primitive``.
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``."""
         self._acquires_no_more(waiter)
         return super()._timed_out(waiter)
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
         self._acquires_no_more(waiter)
 
-    def leave(self, token: int | None) -> None:
-        """See ``DLock``. Releases one level."""
+    @override
+    def _leave(self, token: int | None) -> None:
+        """Release one level. Raises RuntimeError if the caller does not own the lock."""
         call = current()
-        if not self.is_owned_by(call.owner):
+        if not self._is_owned_by(call.owner):
             raise RuntimeError("cannot release un-acquired lock")
         self._check_token(token)
         call.effects.changing()
@@ -374,63 +451,73 @@ class DRLock(DLock):
         if self._depth == 0:
             self._end_grant(taken=False)
 
-    def _acquire(self, timeout_s: float | None, claim: Claim) -> int:
+    @override
+    def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         call = current()
-        if self.is_owned_by(call.owner):
-            return self._grant_again(call, claim)
-        result: Any = super()._acquire(timeout_s, claim)
+        if self._is_owned_by(call.owner):
+            return self._grant_again(call, request)
+        result: Any = super()._acquire(timeout_s, request)
         if result is PARKED:
             self._acquires[call.owner] = self._acquires.get(call.owner, 0) + 1
         return cast("int", result)
 
-    def _grant_again(self, call: CallContext | Waiter, claim: Claim) -> int:
+    def _grant_again(self, call: CallContext | Waiter, request: _LockRequest) -> int:
         effects = current().effects
         effects.changing()
         self._depth += 1
-        self._linger_s = max(self._linger_s, claim.linger_s)
-        effects.granted(call.session, call.seq, self, Grant(self._token, 1, notified=False))
-        return self._token if claim.fenced else True
+        self._linger_s = max(self._linger_s, request.linger_s)
+        effects.granted(call.session, call.seq, self, _LockGrant(self._token, 1, notified=False))
+        return self._token if request.fenced else True
 
+    @override
     def _admit_others_of(self, waiter: Waiter) -> None:
         self._acquires_no_more(waiter)
         if waiter.owner not in self._acquires:  # Keeps releases fast when many calls wait.
             return
-        others = [other for other in self.queue if other.owner == waiter.owner and other.primitive is self]
+        others = [other for other in self._queue if other.owner == waiter.owner and other.primitive is self]
         for other in filter(current().effects.waits, others):
-            self.queue.remove(other)
+            self._queue.remove(other)
             self._acquires_no_more(other)
-            self.queue.wake(other, self._grant_again(other, other.note))
+            self._queue.wake(other, self._grant_again(other, other.note))
 
     def _acquires_no_more(self, waiter: Waiter) -> None:
-        if waiter.primitive is not self or waiter.queue is not self.queue:
-            return  # A call of ``lost``, or a condition's.
+        if waiter.primitive is not self or waiter.queue is not self._queue:
+            return  # It is a call of ``lost``, or a condition's wait.
         left = self._acquires.pop(waiter.owner, 1) - 1
         if left > 0:
             self._acquires[waiter.owner] = left
 
 
+@stored("DMultiLock")
 class DMultiLock(Primitive):
-    """Several locks acquired as one, for use inside replicated objects. Their grants share one token."""
+    """Several locks that a method of a replicated object acquires as one. Tsuccessor grants share one token.
+
+    Callers outside of the ensemble use ``MultiLock``.
+    """
 
     def __init__(self, locks: Iterable[Any]) -> None:
-        self._locks = tuple(dict.fromkeys(map(lock_of, locks)))
+        self._locks = tuple(dict.fromkeys(map(_checked_lock, locks)))
         if not self._locks:
             raise ValueError("a MultiLock needs at least one lock")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {list(self._locks)}>"
 
-    def acquire(self, _concoord_command: CallContext | None = None, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire all locks. Return True, False if not possible in ``timeout`` s, or PARKED to be returned."""
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), Claim(locks=self._locks)))
+    @ignoring_command
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Acquire all locks. Return True, or False if they are not all free within ``timeout`` seconds.
 
-    def acquire_fenced(
-        self, _concoord_command: CallContext | None = None, blocking: bool = True, timeout: float = -1
-    ) -> int:
+        If the call has to wait, the result is ``PARKED``, which your method must return too.
+        """
+        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), _LockRequest(locks=self._locks)))
+
+    @ignoring_command
+    def acquire_fenced(self, blocking: bool = True, timeout: float = -1) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
-        return self._acquire(lock_timeout_s(blocking, timeout), Claim(fenced=True, locks=self._locks))
+        return self._acquire(lock_timeout_s(blocking, timeout), _LockRequest(fenced=True, locks=self._locks))
 
-    def release(self, _concoord_command: CallContext | None = None, token: int | None = None) -> None:
+    @ignoring_command
+    def release(self, token: int | None = None) -> None:
         """Release all locks, like their own ``release``.
 
         Raises RuntimeError if some were not held any more, since they were taken away or released. The others are
@@ -439,97 +526,123 @@ class DMultiLock(Primitive):
         refused = []
         for lock in self._locks:
             try:
-                lock.leave(token)
+                lock._leave(token)
             except RuntimeError as error:
                 refused.append(str(error))
-        self.admit()
+        self._admit()
         if refused:
             raise RuntimeError(f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}")
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``."""
         return 0 if waiter.note.fenced else False
 
+    @override
     def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``."""
         for lock in self._locks:
-            lock.undo(grant)
-        self.admit()
+            lock._undo(grant)
+        self._admit()
 
-    def admit(self) -> None:
-        """Grant the locks after all of them were released, so that a call that waits for the same ones can get them.
+    def _admit(self) -> None:
+        """Grant the free locks to waiting calls.
 
-        It repeats, since the first call in one queue may have to wait until another call was granted the next lock.
+        This runs after all locks were released, so that a call that waits for the same locks can get them. It loops,
+        because the first call in one queue may be able to proceed only after another lock has been granted.
         """
-        while any(lock.admit() for lock in self._locks):
+        while any(lock._admit() for lock in self._locks):
             pass
 
-    def _acquire(self, timeout_s: float | None, claim: Claim) -> int:
+    def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         call = current()
-        if any(isinstance(lock, DRLock) and lock.is_owned_by(call.owner) for lock in self._locks):
+        if any(isinstance(lock, RLock) and lock._is_owned_by(call.owner) for lock in self._locks):
             raise RuntimeError(
                 "the caller holds one of these RLocks already, and would wait for itself: release it first"
             )
         if _is_free(self._locks):
-            return self._locks[0].grant(call, claim, self)
+            return self._locks[0]._grant(call, request, self)
         if timeout_s == 0:
-            return 0 if claim.fenced else False
-        queues = SeveralQueues(lock.queue for lock in self._locks)
-        parked: int = queues.park(self, timeout_s=timeout_s, note=claim)
+            return 0 if request.fenced else False
+        queues = SeveralQueues(lock._queue for lock in self._locks)
+        parked: int = queues.park(self, timeout_s=timeout_s, note=request)
         return parked
 
 
-def _is_free(locks: tuple[DLock, ...]) -> bool:
-    return not any(lock.locked() for lock in locks)
+def _is_free(locks: tuple[Lock, ...]) -> bool:
+    return all(lock._holder is None for lock in locks)
 
 
-def lock_of(lock: Any) -> DLock:
-    """Return the ``DLock`` of an argument: itself, or the one inside a replicated Lock or RLock."""
-    found = lock if isinstance(lock, DLock) else getattr(lock, "_concoord_mutex", None)
-    if not isinstance(found, DLock):
+def _checked_lock(lock: Any) -> Lock:
+    if not isinstance(lock, Lock):
         raise TypeError(f"a Lock or RLock of this ensemble is needed, not {type(lock).__name__}")
-    return found
+    return lock
 
 
-class DCondition(Primitive):
-    """A condition variable for use inside replicated objects. Its lock may be shared with others."""
+@stored("Condition")
+class Condition(ShippedPrimitive, Enterable[bool]):
+    """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared; by default its own RLock.
+
+    Waiting calls are notified first come, first served.
+    """
 
     def __init__(self, lock: Any = None) -> None:
-        self._lock = DRLock() if lock is None else lock_of(lock)
+        self._lock = RLock() if lock is None else _checked_lock(lock)
         self._queue = WaitQueue()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._lock!r} waiters={len(self._queue)}>"
+        return f"<{self._shown_name()} {self._lock!r} waiters={len(self._queue)}>"
 
+    @method
+    @takes
+    def acquire(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+        """Acquire the condition's lock. Return True, or False if it did not become free within ``timeout`` seconds.
+
+        ``inspect()`` shows the caller by its ``name``.
+        """
+        current().name_caller(name)
+        return self._lock.acquire(blocking=blocking, timeout=timeout)
+
+    @method
+    @gives_back
+    def release(self) -> None:
+        """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
+        self._lock.release()
+
+    @method
+    @readonly
     def locked(self) -> bool:
         """Return whether the condition's lock is held."""
         return self._lock.locked()
 
-    def acquire(self, _concoord_command: CallContext | None = None, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the condition's lock, with the same result as its own ``acquire``."""
-        return self._lock.acquire(blocking=blocking, timeout=timeout)
+    @method
+    @takes
+    def wait(self, timeout: float | None = None) -> bool:
+        """Release the lock, with all its levels, and wait for a notification; own the lock again on return.
 
-    def release(self, _concoord_command: CallContext | None = None) -> None:
-        """Release the condition's lock, like its own ``release``."""
-        self._lock.release()
-
-    def wait(self, _concoord_command: CallContext | None = None, timeout: float | None = None) -> bool:
-        """Release the lock and wait for a notification. Return True, or False after ``timeout`` seconds.
-
-        The caller owns the lock again on return. Raises RuntimeError if it does not own the lock.
+        Return True, or False if no notification came within ``timeout`` seconds. Raises RuntimeError if the caller does
+        not own the lock. A cancelled wait leaves its caller without the lock.
         """
         call = current()
         self._check_owned(call, "wait on")
-        call.name_caller(self._lock.holder_name)  # Keep the name for when it has the lock again.
+        call.name_caller(cast("Owner", self._lock._holder).label)  # Keep the name that it gave to ``acquire``.
         timeout_s = wait_timeout_s(timeout)
         if timeout_s == 0:
             timeout_s = 1e-9  # Others may take the lock first, as in ``threading``.
         parked = self._queue.park(self, timeout_s=timeout_s)
-        self._last_waiter().note = self._lock.give_up()
+        next(reversed(self._queue)).note = self._lock._give_up()
         return cast("bool", parked)
 
-    def notify(self, _concoord_command: CallContext | None = None, n: int = 1) -> None:
-        """Wake up to ``n`` waiters, in order. Raises RuntimeError if the caller does not own the lock."""
+    @method
+    @in_caller
+    def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+        """Wait until ``predicate()``, which runs in the caller's process, is true; return its last value.
+
+        As in ``threading``, this is a loop of ``wait`` calls over at most ``timeout`` seconds.
+        """
+        raise OnlyByHandle
+
+    @method
+    def notify(self, n: int = 1) -> None:
+        """Wake up to ``n`` waiting calls. Raises RuntimeError if the caller does not own the lock."""
         self._check_owned(current(), "notify on")
         n = whole_number(n, "n")
         current().effects.changing()
@@ -537,100 +650,179 @@ class DCondition(Primitive):
             n -= 1
             self._notify_first()
 
-    def notify_all(self, _concoord_command: CallContext | None = None) -> None:
-        """Wake all waiters. Raises RuntimeError if the caller does not own the lock."""
+    @method
+    def notify_all(self) -> None:
+        """Wake all waiting calls. Raises RuntimeError if the caller does not own the lock."""
         self.notify(n=len(self._queue))
 
-    notifyAll = notify_all  # noqa: N815  # The name in ConCoord.
+    notifyAll = notify_all  # noqa: N815  # The name in ConCoord, and in threading up to Python 3.9.
 
+    @method
+    @readonly
     def inspect(self) -> Inspection:
         """Return who holds the lock, and who waits for a notification."""
         return replace(inspect(self), holders=inspect(self._lock).holders)
 
-    # The interface of ``Primitive``.
+    # The hooks of ``Primitive``.
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``. Notified waiters are in the lock's queue instead."""
+        """Return the waiters that were not notified yet. The others are in the lock's queue."""
         return (self._queue,)
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. The result is False, once the waiter has the lock again."""
-        return self._lock.readmit(waiter, waiter.note._replace(result=False))
+        """Let the waiter take the lock again. Its call then returns False."""
+        return self._lock._readmit(waiter, waiter.note._replace(result=False))
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``. If the waiter had been notified, the next one is instead."""
+        """If the waiter had been notified, notify the next one instead."""
         if waiter.queue is not self._queue and waiter.note.result:
             self._notify_first()
 
+    @override
     def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``. The cancelled wait had its lock again already."""
+        """Release the lock that a cancelled wait had taken again, and pass on its notification."""
         self._lock._give_back(grant)
         if grant.notified:
             self._notify_first()
 
-    def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``. The lock handles this: the condition itself holds nothing."""
-
     def _check_owned(self, call: CallContext, what: str) -> None:
-        if not self._lock.is_owned_by(call.owner):
+        if not self._lock._is_owned_by(call.owner):
             raise RuntimeError(f"cannot {what} un-acquired lock")
-
-    def _last_waiter(self) -> Waiter:
-        return next(reversed(self._queue))
 
     def _notify_first(self) -> None:
         waiter = self._queue.pop()
         if waiter is not None:
             waiter.deadline_ns = None
-            result = self._lock.readmit(waiter, waiter.note)
+            result = self._lock._readmit(waiter, waiter.note)
             if result is not PARKED:
                 self._queue.wake(waiter, result)
 
 
-class Mode(Enum):
+@stored("RWMode")
+class _RWMode(Enum):
     """The ways to hold the lock."""
 
     READ = "read"
     WRITE = "write"
 
 
+@stored("RWHold")
 class _RWHold(NamedTuple):
-    mode: Mode
+    mode: _RWMode
     since_ns: int
     #: The number of the grant.
     number: int
 
 
+@stored("RWGrant")
 class _RWGrant(NamedTuple):
-    """A grant to a call, to be undone if the call is cancelled. The number tells it from the owner's later ones."""
+    """The record by which a cancelled call's grant is undone. The number tells it from the owner's later grants."""
 
     owner: Owner
     number: int
 
 
-class DRWLock(Primitive):
-    """A read-write lock for use inside replicated objects. It is not re-entrant."""
+@stored("RWLock")
+class RWLock(ShippedPrimitive):
+    """A read-write lock, granted strictly in order of arrival. Each thread or asyncio task holds it separately.
+
+    It is not re-entrant: acquiring it again, to read or to write, while holding it or waiting for it is a RuntimeError.
+    """
 
     def __init__(self) -> None:
         self._holds: dict[Owner, _RWHold] = {}
         self._queue = WaitQueue()
         #: The owners in the queue, and the mode that each waits for.
-        self._waiting: dict[Owner, Mode] = {}
+        self._waiting: dict[Owner, _RWMode] = {}
         self._grants = 0
 
     def __repr__(self) -> str:
-        readers = sum(hold.mode is Mode.READ for hold in self._holds.values())
+        readers = sum(hold.mode is _RWMode.READ for hold in self._holds.values())
         state = "writing" if len(self._holds) > readers else f"readers={readers}"
-        return f"<{type(self).__name__} {state}>"
+        return f"<{self._shown_name()} {state}>"
 
-    def acquire(
-        self, mode: Mode, _concoord_command: CallContext | None = None, blocking: bool = True, timeout: float = -1
-    ) -> bool:
-        """Acquire the lock. Return True, False if not possible in ``timeout`` s, or PARKED to be returned.
+    @method
+    @takes
+    def acquire_read(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+        """Acquire the lock to read, together with other readers. Return True, or False after ``timeout`` seconds.
 
-        Raises RuntimeError if the caller holds it, or waits for it in another call, in either mode.
+        ``inspect()`` shows the caller by its ``name``.
         """
-        timeout_s = lock_timeout_s(blocking, timeout)
+        current().name_caller(name)
+        return self._acquire(_RWMode.READ, lock_timeout_s(blocking, timeout))
+
+    @method
+    @gives_back
+    def release_read(self) -> None:
+        """Release the lock after reading. Raises RuntimeError if the caller does not hold it for reading."""
+        self._release(_RWMode.READ)
+
+    @method
+    @takes
+    def acquire_write(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+        """Acquire the lock to write, alone. Return True, or False after ``timeout`` seconds.
+
+        ``inspect()`` shows the caller by its ``name``.
+        """
+        current().name_caller(name)
+        return self._acquire(_RWMode.WRITE, lock_timeout_s(blocking, timeout))
+
+    @method
+    @gives_back
+    def release_write(self) -> None:
+        """Release the lock after writing. Raises RuntimeError if the caller does not hold it for writing."""
+        self._release(_RWMode.WRITE)
+
+    @method
+    @in_caller
+    def read(self, timeout: float | None = None, *, name: str | None = None) -> Block[bool]:
+        """Use as ``with rw.read():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
+        raise OnlyByHandle
+
+    @method
+    @in_caller
+    def write(self, timeout: float | None = None, *, name: str | None = None) -> Block[bool]:
+        """Use as ``with rw.write():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
+        raise OnlyByHandle
+
+    # The hooks of ``Primitive``.
+
+    @override
+    def _held(self) -> tuple[int, Iterable[Held]]:
+        return len(self._holds), (Held(owner, hold.since_ns) for owner, hold in self._holds.items())
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
+
+    @override
+    def _timed_out(self, waiter: Waiter) -> Any:
+        """Grant the lock to the calls behind the waiter, if they can have it now."""
+        self._gone(waiter)
+        return False
+
+    @override
+    def _gone(self, waiter: Waiter) -> None:
+        self._waiting.pop(waiter.owner, None)
+        self._admit()
+
+    @override
+    def _give_back(self, grant: Any) -> None:
+        hold = self._holds.get(grant.owner)
+        if hold is not None and hold.number == grant.number:
+            self._drop(grant.owner)
+            self._admit()
+
+    @override
+    def _release_scope(self, scope: Scope) -> None:
+        for owner in [owner for owner in self._holds if owner.scope == scope]:
+            current().effects.released(self._holds.pop(owner).since_ns)
+        self._admit()
+
+    def _acquire(self, mode: _RWMode, timeout_s: float | None) -> bool:
         call = current()
         self._check_asks_once(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
@@ -641,8 +833,7 @@ class DRWLock(Primitive):
         self._waiting[call.owner] = mode
         return cast("bool", parked)
 
-    def release(self, mode: Mode, _concoord_command: CallContext | None = None) -> None:
-        """Release the lock. Raises RuntimeError if the caller does not hold it in this mode."""
+    def _release(self, mode: _RWMode) -> None:
         owner = current().owner
         hold = self._holds.get(owner)
         if hold is None or hold.mode is not mode:
@@ -650,44 +841,7 @@ class DRWLock(Primitive):
         self._drop(owner)
         self._admit()
 
-    def inspect(self) -> Inspection:
-        """Return who holds the lock, and who waits."""
-        return inspect(self)
-
-    # The interface of ``Primitive``.
-
-    def _held(self) -> tuple[int, Iterable[Held]]:
-        """See ``Primitive``."""
-        return len(self._holds), (Held(owner, hold.since_ns) for owner, hold in self._holds.items())
-
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
-        return (self._queue,)
-
-    def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. The calls behind it may be granted now."""
-        self._gone(waiter)
-        return False
-
-    def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
-        self._waiting.pop(waiter.owner, None)
-        self._admit()
-
-    def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``."""
-        hold = self._holds.get(grant.owner)
-        if hold is not None and hold.number == grant.number:
-            self._drop(grant.owner)
-            self._admit()
-
-    def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``."""
-        for owner in [owner for owner in self._holds if owner.scope == scope]:
-            current().effects.released(self._holds.pop(owner).since_ns)
-        self._admit()
-
-    def _check_asks_once(self, owner: Owner, mode: Mode) -> None:
+    def _check_asks_once(self, owner: Owner, mode: _RWMode) -> None:
         held, awaited = self._holds.get(owner), self._waiting.get(owner)
         if held is not None and held.mode is mode:
             raise RuntimeError(f"the caller holds the {mode.value} lock already, and it is not re-entrant")
@@ -702,11 +856,11 @@ class DRWLock(Primitive):
                 f"thread, asyncio task or Ray task"
             )
 
-    def _admits(self, mode: Mode) -> bool:
-        if mode is Mode.WRITE:
+    def _admits(self, mode: _RWMode) -> bool:
+        if mode is _RWMode.WRITE:
             return not self._holds
         hold = next(iter(self._holds.values()), None)  # All have the same mode.
-        return hold is None or hold.mode is Mode.READ
+        return hold is None or hold.mode is _RWMode.READ
 
     def _admit(self) -> None:
         while (waiter := self._queue.turn()) is not None and self._admits(waiter.note):
@@ -714,7 +868,7 @@ class DRWLock(Primitive):
             self._waiting.pop(waiter.owner, None)
             self._queue.wake(waiter, self._grant(waiter, waiter.note))
 
-    def _grant(self, call: CallContext | Waiter, mode: Mode) -> bool:
+    def _grant(self, call: CallContext | Waiter, mode: _RWMode) -> bool:
         effects = current().effects
         effects.changing()
         self._grants += 1
@@ -731,180 +885,58 @@ class DRWLock(Primitive):
             current().effects.holds_no_more(scope, self)
 
 
-class DEvent(Primitive):
-    """A flag for use inside replicated objects. No call waits while it is set."""
+@stored("Election")
+class Election(Shipped):
+    """A leader election. Candidates lead in order of arrival, each with a fencing token above all earlier ones.
+
+    A leader leads until it resigns or its process ends. As with locks, a paused leader does not know that it has lost
+    the leadership: pass its token with every write, and refuse older tokens there.
+    """
 
     def __init__(self) -> None:
-        self._is_set = False
-        self._queue = WaitQueue()
+        self._lock = Lock()
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {'set' if self._is_set else 'unset'}>"
+    @method
+    @takes
+    def campaign(self, timeout: float = -1, *, name: str | None = None, linger: float = 0.0) -> int:
+        """Wait to lead. Return this leadership's fencing token, or 0 if it did not begin within ``timeout`` seconds.
 
-    def is_set(self) -> bool:
-        """Return whether the flag is set."""
-        return self._is_set
-
-    def set(self, _concoord_command: CallContext | None = None) -> None:
-        """Set the flag, and wake all waiting calls."""
-        current().effects.changing()
-        self._is_set = True
-        while (waiter := self._queue.pop()) is not None:
-            self._queue.wake(waiter, True)
-
-    def clear(self, _concoord_command: CallContext | None = None) -> None:
-        """Clear the flag."""
-        current().effects.changing()
-        self._is_set = False
-
-    def wait(self, _concoord_command: CallContext | None = None, timeout: float | None = None) -> bool:
-        """Wait until the flag is set. Return True, or False after ``timeout`` seconds."""
-        timeout_s = wait_timeout_s(timeout)
-        if self._is_set or timeout_s == 0:
-            return self._is_set
-        return cast("bool", self._queue.park(self, timeout_s=timeout_s))
-
-    def inspect(self) -> Inspection:
-        """Return who waits."""
-        return inspect(self)
-
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
-        return (self._queue,)
-
-
-class DCountDownLatch(Primitive):
-    """A latch for use inside replicated objects. No call waits while its count is zero."""
-
-    def __init__(self, count: int) -> None:
-        self._count = _checked_count(count)
-        self._queue = WaitQueue()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} count={self._count}>"
-
-    @property
-    def count(self) -> int:
-        """The count."""
-        return self._count
-
-    def count_down(self, _concoord_command: CallContext | None = None, n: int = 1) -> int:
-        """Lower the count by ``n``, but not below zero, and return it. At zero, all waiting calls are woken."""
-        n = at_least_one(n)
-        current().effects.changing()
-        self._count = max(0, self._count - n)
-        while self._count == 0 and (waiter := self._queue.pop()) is not None:
-            self._queue.wake(waiter, True)
-        return self._count
-
-    def try_set_count(self, count: int, _concoord_command: CallContext | None = None) -> bool:
-        """Set a new count if the present one is zero, and return True. Else change nothing, and return False."""
-        count = _checked_count(count)
-        if self._count > 0:
-            return False
-        current().effects.changing()
-        self._count = count
-        return True
-
-    def wait(self, _concoord_command: CallContext | None = None, timeout: float | None = None) -> bool:
-        """Wait until the count is zero. Return True, or False after ``timeout`` seconds."""
-        timeout_s = wait_timeout_s(timeout)
-        if self._count == 0 or timeout_s == 0:
-            return self._count == 0
-        return cast("bool", self._queue.park(self, timeout_s=timeout_s))
-
-    def inspect(self) -> Inspection:
-        """Return who waits."""
-        return inspect(self)
-
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
-        return (self._queue,)
-
-
-def _checked_count(count: int) -> int:
-    count = whole_number(count, "count")
-    if count < 0:
-        raise ValueError("count must be >= 0")
-    return count
-
-
-class DBarrier(Primitive):
-    """A barrier for use inside replicated objects."""
-
-    def __init__(self, parties: int, timeout: float | None = None) -> None:
-        parties = whole_number(parties, "parties")
-        if parties < 1:
-            raise ValueError("parties must be >= 1")
-        wait_timeout_s(timeout)  # Raise now rather than at the first wait.
-        self._parties = parties
-        self._timeout = timeout
-        self._broken = False
-        self._queue = WaitQueue()
-
-    def __repr__(self) -> str:
-        state = "broken" if self._broken else f"waiters={len(self._queue)}/{self._parties}"
-        return f"<{type(self).__name__} {state}>"
-
-    @property
-    def parties(self) -> int:
-        """Number of callers that pass together."""
-        return self._parties
-
-    @property
-    def n_waiting(self) -> int:
-        """Number of waiting callers."""
-        return len(self._queue)
-
-    @property
-    def broken(self) -> bool:
-        """Whether the barrier is broken, and has to be reset."""
-        return self._broken
-
-    def wait(self, _concoord_command: CallContext | None = None, timeout: float | None = None) -> int:
-        """Wait for all parties. Return a different number to each, from 0 to ``parties`` - 1.
-
-        Raises BrokenBarrierError if the barrier is broken, or breaks or is reset meanwhile. A wait that exceeds its
-        ``timeout`` in seconds (by default the barrier's) breaks it.
+        ``leader()`` and ``candidates()`` show the caller by its ``name``. With ``linger``, nobody else leads for that
+        many seconds after the caller's process has ended, except a candidate of the same ``name``, which leads at once.
         """
-        timeout_s = wait_timeout_s(self._timeout if timeout is None else timeout)
-        if self._broken:
-            raise BrokenBarrierError
-        if len(self._queue) + 1 == self._parties:
-            index = 0
-            while (waiter := self._queue.pop()) is not None:
-                self._queue.wake(waiter, index)
-                index += 1
-            return self._parties - 1
-        if timeout_s == 0:
-            self.abort()
-            raise BrokenBarrierError
-        return cast("int", self._queue.park(self, timeout_s=timeout_s))
+        current().name_caller(name)
+        return self._lock.acquire_fenced(timeout=timeout, linger=linger)
 
-    def reset(self, _concoord_command: CallContext | None = None) -> None:
-        """Reset the barrier to its first state. Waiting calls raise BrokenBarrierError."""
-        self._dismiss()
-        self._broken = False
+    @method
+    @in_caller
+    def leading(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
+        """Use as ``with election.leading() as token:`` to wait to lead, and to resign at the end of the block.
 
-    def abort(self, _concoord_command: CallContext | None = None) -> None:
-        """Break the barrier: waiting and future calls raise BrokenBarrierError until it is reset."""
-        self._dismiss()
-        self._broken = True
+        It also works with ``async with``. Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments
+        are those of ``campaign``.
+        """
+        raise OnlyByHandle
 
-    def inspect(self) -> Inspection:
-        """Return who waits."""
-        return inspect(self)
+    @method
+    @gives_back
+    def resign(self, token: int) -> None:
+        """Resign. Raises RuntimeError if the leadership with this token is over already."""
+        self._lock.release(token=token)
 
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
-        return (self._queue,)
+    @method
+    @awaits_loss
+    def lost(self, token: int) -> bool:
+        """Wait until a leadership ends. Return True if it was taken away, False if its leader resigned."""
+        return self._lock.lost(token=token)
 
-    def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. A timeout breaks the barrier."""
-        self.abort()
-        return Raised(BrokenBarrierError())
+    @method
+    @readonly
+    def leader(self) -> Holder | None:
+        """Return who leads, since when and with which token; None if nobody does."""
+        return next(iter(self._lock.inspect().holders), None)
 
-    def _dismiss(self) -> None:
-        current().effects.changing()
-        while (waiter := self._queue.pop()) is not None:
-            self._queue.wake(waiter, Raised(BrokenBarrierError()))
+    @method
+    @readonly
+    def candidates(self) -> tuple[Waiting, ...]:
+        """Return who waits to lead, in order."""
+        return self._lock.inspect().waiting

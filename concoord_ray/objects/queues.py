@@ -1,11 +1,11 @@
-"""The replicated queues, like ``queue.Queue``, ``LifoQueue`` and ``PriorityQueue``: each item is taken once.
+"""Queues with the methods of ``queue.Queue``, ``LifoQueue`` and ``PriorityQueue``. Each item is taken once.
 
-Invariants: no call waits for an item while there is one; the first call that waits for room needs more than there is;
-items are numbered when they are put, and one that comes back gets the place that it would have if it had never been
-taken.
+Invariants: no call waits for an item while there is one; the first call that waits for room needs more room than there
+is. Items are numbered when they are put, so an item that comes back gets the position that it would have if it had
+never been taken.
 
-A cancelled ``put`` removes its items if they were not taken, and a cancelled ``get`` returns its items, unless their
-own ``put`` was cancelled meanwhile.
+A cancelled ``put`` removes its items if they were not taken. A cancelled ``get`` puts its items back, except for those
+whose ``put`` was cancelled meanwhile.
 """
 
 from __future__ import annotations
@@ -15,24 +15,43 @@ from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter
 from queue import Empty, Full
-from typing import Any, NamedTuple, cast
+from typing import Any, Generic, NamedTuple, cast
+
+from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import ShutDown
-from concoord_ray.objects.arguments import at_least_one, wait_timeout_s, whole_number
-from concoord_ray.objects.semaphores import Hold, Holdings
+from concoord_ray.objects.arguments import (
+    at_least_one,
+    queue_timeout_s,
+    whole_number,
+)
+from concoord_ray.objects.bases import (
+    ShippedContainer,
+    ShippedPrimitive,
+)
+from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.owners import Scope
-from concoord_ray.protocol.reports import Inspection
-from concoord_ray.runtime.context import CallContext, Held, Primitive, Waiter, current
-from concoord_ray.runtime.inspection import inspect
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import CallContext, Held, Waiter, current
 from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.methods import (
+    blocking,
+    gives_back,
+    readonly,
+    takes,
+)
+from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
+
+T = TypeVar("T", default=Any)
 
 _number = attrgetter("number")
 _value = attrgetter("value")
 
 
-class _Item:
-    """One item, from its ``put`` until it cannot come back any more."""
+@stored("QueueItem")
+class _QueueItem:
+    """One item of a queue. This record also exists while the item is taken and may still come back."""
 
     __slots__ = ("is_queued", "is_withdrawn", "number", "value")
 
@@ -44,31 +63,39 @@ class _Item:
         self.is_withdrawn = False
 
 
-class _Put(NamedTuple):
+@stored("PutItems")
+class _PutItems(NamedTuple):
     """The items of a ``put``, to be removed if it is cancelled."""
 
-    items: tuple[_Item, ...]
+    items: tuple[_QueueItem, ...]
 
 
-class _Got(NamedTuple):
+@stored("TakenItems")
+class _TakenItems(NamedTuple):
     """The items of a ``get``, to be returned if it is cancelled."""
 
-    items: tuple[_Item, ...]
+    items: tuple[_QueueItem, ...]
     #: One for each item, if the queue redelivers.
-    holds: tuple[Hold, ...]
+    holds: tuple[OutstandingGrant, ...]
 
 
-class DQueue(Primitive):
-    """A queue for use inside replicated objects; there is no limit if ``maxsize`` is zero or less.
+@stored("Queue")
+class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
+    """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
-    With ``redeliver`` an item belongs to its taker until ``task_done``, and comes back if the taker's process or Ray
-    task ends before.
+    Each item is taken exactly once, however often the call is retried, and is then gone. With ``redeliver=True`` an
+    item belongs to its taker until that one calls ``task_done``. If the taker's process or Ray task ends before, the
+    item returns to its position for the next taker, so it is processed at least once. ``inspect`` shows who has
+    unfinished items, and who waits for items, for room, or in ``join``.
+
+    Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
+    a key.
     """
 
-    def __init__(self, maxsize: int = 0, *, redeliver: bool = False) -> None:
+    def __init__(self, maxsize: int = 0, redeliver: bool = False) -> None:
         self._maxsize = whole_number(maxsize, "maxsize")
-        #: In the order in which they are taken; a LIFO queue takes them from the end.
-        self._items: deque[_Item] = deque()
+        #: The items in the order in which they will be taken. A LIFO queue takes them from the end.
+        self._items: deque[_QueueItem] = deque()
         self._puts = 0
         #: The number of items put for which ``task_done`` was not called yet.
         self._unfinished = 0
@@ -77,66 +104,74 @@ class DQueue(Primitive):
         self._is_drained = False
         #: Items that were taken and are not done, if the queue redelivers.
         self._holdings = Holdings(self, by_anyone=False) if redeliver else None
-        #: Waiting gets, each with the most items it takes; None for a single one that is not in a list.
+        #: Waiting gets. The note of each is the ``n`` of ``get_many``, or None for ``get``.
         self._getters = WaitQueue()
         #: Waiting puts, each with its items.
         self._putters = WaitQueue()
         self._joiners = WaitQueue()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} size={len(self._items)}>"
+        return f"<{self._shown_name()} size={len(self._items)}>"
 
-    def __len__(self) -> int:
-        return len(self._items)
+    @method
+    @blocking
+    def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
+        """Add an item; wait until there is room.
 
-    def full(self) -> bool:
-        """Return whether the queue is full."""
-        return 0 < self._maxsize <= len(self._items)
+        Raises ``queue.Full`` if there is no room, or none within ``timeout`` seconds, and ShutDown (``queue.ShutDown``
+        since Python 3.13) after ``shutdown``. A cancelled put removes the item again, unless it was taken already.
+        """
+        return self._offer((item,), queue_timeout_s(block, timeout))
 
-    def put(
-        self,
-        item: Any,
-        _concoord_command: CallContext | None = None,
-        block: bool = True,
-        timeout: float | None = None,
-    ) -> None:
-        """Add an item; wait up to ``timeout`` seconds for room. Raises ``queue.Full`` if there is none, or ShutDown."""
-        return self._offer((item,), _queue_timeout_s(block, timeout))
+    @method
+    @blocking
+    def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
+        """Add all items at once; wait until there is room for all. Errors are those of ``put``.
 
-    def put_many(
-        self,
-        items: Iterable[Any],
-        _concoord_command: CallContext | None = None,
-        block: bool = True,
-        timeout: float | None = None,
-    ) -> None:
-        """Add all items at once; wait until there is room for all. Raises ValueError if they can never fit."""
+        Raises ValueError if there are more than ``maxsize``.
+        """
         values = tuple(items)
         if 0 < self._maxsize < len(values):
             raise ValueError(f"{len(values)} items never fit into a queue of {self._maxsize}")
-        return self._offer(values, _queue_timeout_s(block, timeout))
+        return self._offer(values, queue_timeout_s(block, timeout))
 
-    def get(
-        self, _concoord_command: CallContext | None = None, block: bool = True, timeout: float | None = None
-    ) -> Any:
-        """Take the next item; wait up to ``timeout`` seconds for one.
+    @method
+    @takes
+    def get(self, block: bool = True, timeout: float | None = None) -> T:
+        """Take the next item; wait until there is one.
 
-        Raises ``queue.Empty`` if there is none, and ShutDown if there is none after ``shutdown``. Then a queue that
-        redelivers still waits while another process has an item that could come back.
+        Raises ``queue.Empty`` if there is none, or none within ``timeout`` seconds, and ShutDown if there is none after
+        ``shutdown``. A cancelled get returns the item to its position.
         """
-        return self._get(None, _queue_timeout_s(block, timeout))
+        return cast("T", self._get(None, queue_timeout_s(block, timeout)))
 
-    def get_many(
-        self, n: int, _concoord_command: CallContext | None = None, block: bool = True, timeout: float | None = None
-    ) -> list[Any]:
+    @method
+    @takes
+    def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
         """Take up to ``n`` items as a list. Like ``get``, it waits for the first, but not for more."""
-        items: list[Any] = self._get(at_least_one(n), _queue_timeout_s(block, timeout))
+        items: list[Any] = self._get(at_least_one(n), queue_timeout_s(block, timeout))
         return items
 
-    def task_done(self, _concoord_command: CallContext | None = None, n: int = 1) -> None:
-        """Report that ``n`` taken items are done; in a queue that redelivers, the caller's oldest.
+    @method
+    @blocking
+    def put_nowait(self, item: T) -> None:
+        """Same as ``put(item, block=False)``."""
+        self._offer((item,), 0.0)
 
-        Raises ValueError, and changes nothing, if there are not so many.
+    @method
+    @takes
+    def get_nowait(self) -> T:
+        """Same as ``get(block=False)``."""
+        return cast("T", self._get(None, 0.0))
+
+    @method
+    @gives_back
+    def task_done(self, n: int = 1) -> None:
+        """Report that one taken item, or ``n`` of them, are done; ``join`` waits for that.
+
+        In a queue with ``redeliver`` this finishes the oldest items that the caller's thread or asyncio task has
+        taken. If there are none, it finishes those of the caller's process or Ray task. Raises ValueError, and changes
+        nothing, if the caller has fewer unfinished items, for example because its session expired and others got them.
         """
         n, owner = at_least_one(n), current().owner
         if n > self._unfinished:
@@ -152,12 +187,23 @@ class DQueue(Primitive):
         self._unfinished -= n
         self._serve()
 
-    def join(self, _concoord_command: CallContext | None = None) -> None:
-        """Wait until every item that was put is done."""
+    @method
+    @blocking
+    def join(self) -> None:
+        """Wait until ``task_done`` was called for every item that was put.
+
+        Items taken by a process that died are never done, unless the queue has ``redeliver``. Limit the waiting with
+        ``join.options(timeout=...)``.
+        """
         return cast("None", self._joiners.park(self)) if self._unfinished > 0 else None
 
-    def shutdown(self, _concoord_command: CallContext | None = None, immediate: bool = False) -> None:
-        """Accept no more items. With ``immediate``, drop those that are there, and those that come back."""
+    @method
+    def shutdown(self, immediate: bool = False) -> None:
+        """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``get`` when no item is left.
+
+        This applies to waiting calls too. With ``immediate=True`` the remaining items are dropped. In a queue with
+        ``redeliver``, ``get`` still waits while another process has unfinished items, since they may come back.
+        """
         current().effects.changing()
         self._is_shut_down = True
         if immediate:
@@ -168,48 +214,68 @@ class DQueue(Primitive):
             self._putters.wake(putter, Raised(ShutDown()))
         self._serve()
 
-    def inspect(self) -> Inspection:
-        """Return who has unfinished items that may come back, and who waits: for items, for room, or in ``join``."""
-        return inspect(self)
+    @method
+    @readonly
+    def qsize(self) -> int:
+        """Return the number of items."""
+        return len(self._items)
 
-    # The interface of ``Primitive``.
+    @method
+    @readonly
+    def empty(self) -> bool:
+        """Return whether the queue is empty."""
+        return not self._items
 
+    @method
+    @readonly
+    def full(self) -> bool:
+        """Return whether the queue is full."""
+        return 0 < self._maxsize <= len(self._items)
+
+    @readonly
+    def __len__(self) -> int:
+        return len(self._items)
+
+    # The hooks of ``Primitive``.
+
+    @override
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """See ``Primitive``."""
         return (0, ()) if self._holdings is None else self._holdings.held()
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
         return self._getters, self._putters, self._joiners
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. The puts behind it may need less room."""
+        """Raise Empty or Full in the caller, and serve the puts behind the waiter, which may need less room."""
         self._serve()
         return Raised(Empty() if waiter.queue is self._getters else Full())
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
         self._serve()
 
+    @override
     def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``."""
         current().effects.changing()
-        for item in grant.items if isinstance(grant, _Put) else ():
+        for item in grant.items if isinstance(grant, _PutItems) else ():
             if item.is_queued:
                 self._remove(item)
                 self._drop(item)
             item.is_withdrawn = True
-        for place, item in enumerate(grant.items if isinstance(grant, _Got) else ()):
+        for index, item in enumerate(grant.items if isinstance(grant, _TakenItems) else ()):
             comes_back, undone = 1, 0
             if self._holdings is not None:
-                comes_back, undone = self._holdings.undo(grant.holds[place])
+                comes_back, undone = self._holdings.undo(grant.holds[index])
             self._unfinished += undone
             if comes_back:
                 self._put_back(item)
         self._serve()
 
+    @override
     def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``. Others can take the scope's unfinished items."""
+        """Put the scope's unfinished items back, for others to take."""
         if self._holdings is not None:
             for hold, _ in self._holdings.end(scope):
                 self._put_back(hold.item)
@@ -251,12 +317,12 @@ class DQueue(Primitive):
 
     def _put(self, call: CallContext | Waiter, values: tuple[Any, ...]) -> None:
         current().effects.changing()
-        items: list[_Item] = []
+        items: list[_QueueItem] = []
         try:
             for value in values:
                 self._puts += 1
-                item = _Item(self._puts, value)
-                self._insert(item, self._place(item))
+                item = _QueueItem(self._puts, value)
+                self._insert(item, self._index(item))
                 items.append(item)
         except BaseException:  # Users' items may not be comparable.
             for item in items:
@@ -264,23 +330,23 @@ class DQueue(Primitive):
             raise
         self._unfinished += len(items)
         if isinstance(call, Waiter) or call.may_wait:
-            current().effects.granted(call.session, call.seq, self, _Put(tuple(items)))
+            current().effects.granted(call.session, call.seq, self, _PutItems(tuple(items)))
 
     def _take(self, call: CallContext | Waiter, most: int | None) -> Any:
         effects = current().effects
         effects.changing()
         items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
         holds = () if self._holdings is None else tuple(self._holdings.add(call, item=item) for item in items)
-        effects.granted(call.session, call.seq, self, _Got(items, holds))
+        effects.granted(call.session, call.seq, self, _TakenItems(items, holds))
         return items[0].value if most is None else [item.value for item in items]
 
-    def _put_back(self, item: _Item) -> None:
+    def _put_back(self, item: _QueueItem) -> None:
         if item.is_withdrawn or self._is_drained:
             self._drop(item)
         else:
-            self._insert(item, self._old_place(item))
+            self._insert(item, self._old_index(item))
 
-    def _drop(self, item: _Item) -> None:
+    def _drop(self, item: _QueueItem) -> None:
         """Forget an item that nobody will take, so that ``join`` does not wait for it."""
         self._unfinished = max(0, self._unfinished - 1)
 
@@ -311,61 +377,60 @@ class DQueue(Primitive):
 
     # The order of items.
 
-    def _place(self, item: _Item) -> int:
+    def _index(self, item: _QueueItem) -> int:
         items = self._items
         return (
             len(items) if not items or items[-1].number < item.number else bisect_left(items, item.number, key=_number)
         )
 
-    def _pop(self) -> _Item:
+    def _pop(self) -> _QueueItem:
         item = self._items.popleft()
         item.is_queued = False
         return item
 
-    def _insert(self, item: _Item, place: int) -> None:
-        self._items.insert(place, item)
+    def _insert(self, item: _QueueItem, index: int) -> None:
+        self._items.insert(index, item)
         item.is_queued = True
 
-    def _remove(self, item: _Item) -> None:
+    def _remove(self, item: _QueueItem) -> None:
         item.is_queued = False
-        place = self._old_place(item)
-        if place < len(self._items) and self._items[place] is item:
-            del self._items[place]
+        index = self._old_index(item)
+        if index < len(self._items) and self._items[index] is item:
+            del self._items[index]
         else:
             self._items.remove(item)
 
-    def _old_place(self, item: _Item) -> int:
-        """Return the place of an item that was there before; the first one if comparing users' items fails now."""
+    def _old_index(self, item: _QueueItem) -> int:
+        """Return the index for an item that has been in the queue before; 0 if comparing users' items fails now."""
         try:
-            return self._place(item)
+            return self._index(item)
         except BaseException as error:  # Not the fault of the present caller.
             if is_out_of_memory(error):
                 raise
             return 0
 
 
-class DLifoQueue(DQueue):
-    """A queue for use inside replicated objects whose last item is taken first."""
+@stored("LifoQueue")
+class LifoQueue(Queue[T]):
+    """Like ``Queue``, but the item put last is taken first."""
 
-    def _pop(self) -> _Item:
+    @override
+    def _pop(self) -> _QueueItem:
         item = self._items.pop()
         item.is_queued = False
         return item
 
 
-class DPriorityQueue(DQueue):
-    """A queue for use inside replicated objects whose smallest item is taken first, and the first put of equal ones."""
+@stored("PriorityQueue")
+class PriorityQueue(Queue[T]):
+    """Like ``Queue``, but the smallest item is taken first, and the first put among equal ones.
 
-    def _place(self, item: _Item) -> int:
+    Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``
+    of the later item, which is not added.
+    """
+
+    @override
+    def _index(self, item: _QueueItem) -> int:
         first = bisect_left(self._items, item.value, key=_value)
         last = bisect_right(self._items, item.value, first, key=_value)
         return bisect_left(self._items, item.number, first, last, key=_number)
-
-
-def _queue_timeout_s(block: bool, timeout: float | None) -> float | None:
-    """Return the timeout that ``queue.Queue`` would use. It counts only if ``block``, and must not be negative."""
-    if not block:
-        return 0.0
-    if timeout is not None and timeout < 0:
-        raise ValueError("'timeout' must be a non-negative number")
-    return wait_timeout_s(timeout)

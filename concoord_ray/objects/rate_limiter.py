@@ -1,7 +1,10 @@
-"""The replicated rate limiter: a token bucket with a FIFO queue.
+"""The rate limiter: a token bucket, and a queue of the calls that wait for it to fill.
 
-Invariants: any ``t`` seconds of ensemble time have grants of at most ``burst + rate * t`` permits, and that time runs
-no faster than the leaders' clocks; an alarm is set exactly while calls wait, for when the first can have its permits.
+Invariants:
+
+- In any ``t`` seconds of ensemble time, at most ``burst + rate * t`` permits are granted. Ensemble time runs no faster
+  than the leaders' clocks.
+- An alarm is set exactly while calls wait. It rings when the first of them can have its permits.
 """
 
 from __future__ import annotations
@@ -9,16 +12,33 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from concoord_ray.objects.arguments import at_least_one, semaphore_timeout_s, whole_number
-from concoord_ray.protocol.reports import Inspection
-from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
-from concoord_ray.runtime.inspection import inspect
+from typing_extensions import override
+
+from concoord_ray.objects.arguments import (
+    at_least_one,
+    semaphore_timeout_s,
+    whole_number,
+)
+from concoord_ray.objects.bases import (
+    ShippedPrimitive,
+)
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import Alarm, Waiter, current
+from concoord_ray.runtime.methods import (
+    takes,
+)
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
 
 
-class DRateLimiter(Primitive):
-    """A bucket of ``burst`` permits, full at first and refilled at ``rate`` a second, for use in replicated objects."""
+@stored("RateLimiter")
+class RateLimiter(ShippedPrimitive):
+    """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` that were not used.
+
+    No ``t`` seconds have grants of more than ``burst + rate * t`` permits, also across changes of leader. A grant can
+    be a millisecond or two late, and only the burst makes up for that: above 50 a second, give it ``rate / 50``.
+    """
 
     def __init__(self, rate: float, burst: int = 1) -> None:
         if not 0 < rate < math.inf:
@@ -35,10 +55,16 @@ class DRateLimiter(Primitive):
         self._alarm: Alarm | None = None
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} rate={self._rate:g} burst={self._burst}>"
+        return f"<{self._shown_name()} rate={self._rate:g} burst={self._burst}>"
 
+    @method
+    @takes
     def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Use up ``n`` permits. Return True, False after ``timeout`` s, or PARKED to be returned."""
+        """Use up ``n`` permits. Return True, or False if they are not there, or not within ``timeout`` seconds.
+
+        Permits are never released, not even those of a call that is cancelled after its grant. Raises ValueError if
+        ``n`` is more than ``burst``.
+        """
         timeout_s, n = semaphore_timeout_s(blocking, timeout), at_least_one(n)
         if n > self._burst:
             raise ValueError(f"n={n}: this limiter grants at most burst={self._burst} permits at once")
@@ -51,25 +77,21 @@ class DRateLimiter(Primitive):
         self._serve()
         return parked
 
-    def inspect(self) -> Inspection:
-        """Return who waits."""
-        return inspect(self)
-
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
         return (self._queue,)
 
+    @override
     def _timed_out(self, waiter: Waiter) -> bool:
-        """See ``Primitive``."""
         self._serve()
         return False
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
         self._serve()
 
+    @override
     def _rings(self, alarm: Alarm) -> None:
-        """See ``Primitive``."""
         self._serve()
 
     def _permits(self) -> float:

@@ -1,18 +1,18 @@
-"""The replicated semaphores, like ``threading``'s with FIFO order, and the records of who holds their permits.
+"""Semaphores with the methods of those in ``threading``, and the records of who holds their permits.
 
 Invariants: the first call in the queue waits for more permits than are free; the number of free permits changes only by
 a grant, a release, a cancelled grant, the end of a holder, and ``resize``.
 
-**Releases.** A release is matched to a grant of the owner that makes it, else of its process or Ray task, else (if
-anyone may release) to the oldest outstanding grant. The match decides what comes back when a process ends: a permit
-that was passed to another process, and released by that one, does not come back again when its taker ends. A release
-without an outstanding grant adds a permit.
+**Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
+back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
+process ends. The match is the oldest grant of the releasing owner; else the oldest of its process or Ray task; else,
+if anyone may release, the oldest of all. A release that matches no grant adds a permit.
 
-**Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of it, so the
-result must be as if it had never been: the release is matched to another grant. If at some moment since then nothing
-else was outstanding, the release had no grant to match, and added a permit.
+**Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
+the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
+since then no grant was outstanding, the release would have had no grant to match, and so it adds a permit.
 
-The records (``Holdings``) also serve ``queues``, for items that come back if their taker ends.
+Queues use the same records (``Holdings``) for items that come back if their taker ends.
 """
 
 from __future__ import annotations
@@ -21,18 +21,37 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from concoord_ray.objects.arguments import at_least_one, semaphore_timeout_s, whole_number
+from typing_extensions import override
+
+from concoord_ray.objects.arguments import (
+    at_least_one,
+    semaphore_timeout_s,
+    whole_number,
+)
+from concoord_ray.objects.bases import (
+    Enterable,
+    ShippedPrimitive,
+)
 from concoord_ray.protocol.owners import Owner, Scope
-from concoord_ray.protocol.reports import Inspection
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Held, Primitive, Waiter, current
-from concoord_ray.runtime.inspection import inspect
+from concoord_ray.runtime.methods import (
+    Block,
+    OnlyByHandle,
+    gives_back,
+    in_caller,
+    readonly,
+    takes,
+)
+from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 
-class Hold:
-    """One grant; ``left`` is how much of it is still outstanding."""
+@stored("OutstandingGrant")
+class OutstandingGrant:
+    """One grant of permits, or of a queue's item. ``left`` is how much of it has not been returned yet."""
 
-    __slots__ = ("item", "left", "line", "number", "owner", "returns", "since_ns")
+    __slots__ = ("item", "left", "number", "owner", "peers", "returns", "since_ns")
 
     def __init__(self, number: int, owner: Owner, since_ns: int, amount: int, item: Any) -> None:
         self.number = number
@@ -40,51 +59,53 @@ class Hold:
         self.since_ns = since_ns
         self.left = amount
         self.item = item
-        #: The outstanding grants, with this one among them, that its owner's returns could be matched to.
-        self.line: OrderedDict[int, Hold] = OrderedDict()
+        #: All outstanding grants to which a return by this grant's owner could be matched. This grant is one of them.
+        self.peers: OrderedDict[int, OutstandingGrant] = OrderedDict()
         #: Returned amounts, by owner.
         self.returns: dict[Owner, int] = {}
 
 
-#: Key of the grants of one owner, (scope, name), of one scope, (scope,), or of all, ().
+#: Selects some grants: (scope, name) those of one owner, (scope,) those of one scope, and () all of them.
 _Key = tuple[Any, ...]
 
 
+@stored("Holdings")
 class Holdings:
     """The outstanding grants of one primitive. Iterates over them, the oldest first."""
 
     def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
         """With ``by_anyone``, a process may return what another one holds."""
         self._primitive = primitive
-        self._anyones = by_anyone
-        #: Grants by number, the oldest first. An empty dict is removed, and never used again: ``undo`` relies on it.
-        self._lines: dict[_Key, OrderedDict[int, Hold]] = {}
+        self._by_anyone = by_anyone
+        #: For each key, its grants by number, the oldest first. An inner dict is removed when it becomes empty, and is
+        #: never used again. That is how ``undo`` knows that at some moment no grant was outstanding.
+        self._by_key: dict[_Key, OrderedDict[int, OutstandingGrant]] = {}
         self._grants = 0
         #: The total amount that is outstanding.
         self.total = 0
 
-    def __iter__(self) -> Iterator[Hold]:
-        return iter(self._lines.get((), {}).values())
+    def __iter__(self) -> Iterator[OutstandingGrant]:
+        return iter(self._by_key.get((), {}).values())
 
     def held(self) -> tuple[int, Iterable[Held]]:
         """Return the number of outstanding grants, and all of them, the oldest first."""
-        return len(self._lines.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
+        return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
-    def add(self, call: CallContext | Waiter, amount: int = 1, item: Any = None) -> Hold:
+    def add(self, call: CallContext | Waiter, amount: int = 1, item: Any = None) -> OutstandingGrant:
         """Record a grant to a call."""
         effects, owner = current().effects, call.owner
         self._grants += 1
-        hold = Hold(self._grants, owner, effects.time_ns, amount, item)
+        hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount, item)
         for key in _keys(owner):
-            self._lines.setdefault(key, OrderedDict())[hold.number] = hold
-        hold.line = self._lines[self._widest(owner)]
+            self._by_key.setdefault(key, OrderedDict())[hold.number] = hold
+        hold.peers = self._by_key[self._widest(owner)]
         self.total += amount
         effects.holds(owner.scope, self._primitive)
         return hold
 
     def has(self, scope: Scope, amount: int = 1) -> bool:
         """Return whether a scope holds at least this amount."""
-        for hold in self._lines.get((scope,), {}).values():
+        for hold in self._by_key.get((scope,), {}).values():
             amount -= hold.left
             if amount <= 0:
                 return True
@@ -92,23 +113,23 @@ class Holdings:
 
     def give_back(self, owner: Owner, amount: int) -> int:
         """Match a return to outstanding grants, and return the amount that matched none."""
-        while amount > 0 and self._widest(owner) in self._lines:
-            line = next(self._lines[key] for key in _keys(owner) if key in self._lines)
-            hold = next(iter(line.values()))
+        while amount > 0 and self._widest(owner) in self._by_key:
+            grants = next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
+            hold = next(iter(grants.values()))
             part = min(amount, hold.left)
             amount -= part
             hold.returns[owner] = hold.returns.get(owner, 0) + part
             self._reduce(hold, part)
         return amount
 
-    def undo(self, hold: Hold) -> tuple[int, int]:
-        """Undo a grant, as if it had never been.
+    def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
+        """Undo a grant, as if it had never been made, and return two amounts.
 
-        Return how much of it was still held or had been returned by calls, and the part of these returns that matches
-        no other grant. What came back already when its holder ended is not counted.
+        The first is how much of the grant was still held, or had been returned by calls. It leaves out what came back
+        when the holder ended. The second is how much of those returns matches no other grant.
         """
         returns, hold.returns = hold.returns, {}
-        was_settled = self._lines.get(self._widest(hold.owner)) is not hold.line
+        was_settled = self._by_key.get(self._widest(hold.owner)) is not hold.peers
         back, new = hold.left, 0
         self._reduce(hold, hold.left)
         for owner, returned in returns.items():
@@ -116,18 +137,18 @@ class Holdings:
             new += returned if was_settled else self.give_back(owner, returned)
         return back, new
 
-    def end(self, scope: Scope) -> list[tuple[Hold, int]]:
+    def end(self, scope: Scope) -> list[tuple[OutstandingGrant, int]]:
         """Take back all that a scope holds. Return each grant, and how much of it was outstanding."""
-        ended = [(hold, hold.left) for hold in self._lines.get((scope,), {}).values()]
+        ended = [(hold, hold.left) for hold in self._by_key.get((scope,), {}).values()]
         for hold, left in ended:
             self._reduce(hold, left)
         return ended
 
     def _widest(self, owner: Owner) -> _Key:
         """Return the key of all grants that a return by this owner can match."""
-        return () if self._anyones else (owner.scope,)
+        return () if self._by_anyone else (owner.scope,)
 
-    def _reduce(self, hold: Hold, amount: int) -> None:
+    def _reduce(self, hold: OutstandingGrant, amount: int) -> None:
         if amount == 0:
             return
         hold.left -= amount
@@ -136,11 +157,11 @@ class Holdings:
             return
         current().effects.released(hold.since_ns)
         for key in _keys(hold.owner):
-            line = self._lines[key]
-            del line[hold.number]
-            if not line:
-                del self._lines[key]
-        if (hold.owner.scope,) not in self._lines:
+            grants = self._by_key[key]
+            del grants[hold.number]
+            if not grants:
+                del self._by_key[key]
+        if (hold.owner.scope,) not in self._by_key:
             current().effects.holds_no_more(hold.owner.scope, self._primitive)
 
 
@@ -148,13 +169,21 @@ def _keys(owner: Owner) -> tuple[_Key, ...]:
     return (owner.scope, owner.name), (owner.scope,), ()
 
 
-class DSemaphore(Primitive):
-    """A counting semaphore for use inside replicated objects.
+@stored("Semaphore")
+class Semaphore(ShippedPrimitive, Enterable[bool]):
+    """A counting semaphore, granted first come, first served.
 
-    With ``holders_only`` a process or Ray task can release only what it holds, so releases never add permits.
+    When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
+    ``session_ttl_s``.
+
+    As in ``threading``, any process may release. A process that holds no permit releases the permit that has been
+    held longest, which then does not come back again when its holder ends. If no permit is held at all, the release
+    adds one. With ``holders_only=True`` a process or Ray task can release only what it holds.
+
+    In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
     """
 
-    def __init__(self, value: int = 1, *, holders_only: bool = False) -> None:
+    def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         self._value = _permits(value)
         self._holders_only = holders_only
         #: The total number of permits of a bounded semaphore.
@@ -164,27 +193,19 @@ class DSemaphore(Primitive):
         self._holdings = Holdings(self, by_anyone=not holders_only)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} count={self._value}>"
+        return f"<{self._shown_name()} count={self._value}>"
 
-    def value(self) -> int:
-        """Return how many permits are free; below zero after ``resize`` to fewer than are held."""
-        return self._value
-
-    def locked(self) -> bool:
-        """Return whether ``acquire`` would wait."""
-        return self._value < 1 or len(self._queue) > 0
-
+    @method
+    @takes
     def acquire(
-        self,
-        _concoord_command: CallContext | None = None,
-        blocking: bool = True,
-        timeout: float | None = None,
-        n: int = 1,
+        self, blocking: bool = True, timeout: float | None = None, n: int = 1, *, name: str | None = None
     ) -> bool:
-        """Acquire ``n`` permits at once. Return True, False after ``timeout`` s, or PARKED to be returned.
+        """Acquire ``n`` permits at once. Return True, or False if they are not free, or not within ``timeout`` seconds.
 
-        Raises ValueError if ``n`` is below one, or more than a bounded semaphore has.
+        Later calls wait behind one that wants many permits. Raises ValueError if a BoundedSemaphore can never have
+        ``n``. ``inspect()`` shows the caller by its ``name``.
         """
+        current().name_caller(name)
         if type(blocking) is int and blocking > 1:
             raise TypeError(f"acquire({blocking}) would take one permit: write acquire(n={blocking}) for {blocking}")
         timeout_s = semaphore_timeout_s(blocking, timeout)
@@ -198,11 +219,22 @@ class DSemaphore(Primitive):
         parked: bool = self._queue.park(self, timeout_s=timeout_s, note=n)
         return parked
 
-    def release(self, _concoord_command: CallContext | None = None, n: int = 1) -> None:
-        """Release ``n`` permits, and grant them to waiting calls, first come, first served.
+    @method
+    @in_caller
+    def holding(self, timeout: float | None = None, *, n: int = 1, name: str | None = None) -> Block[bool]:
+        """Use as ``with semaphore.holding(...):``, or with ``async with``, to pass arguments to ``with semaphore``.
 
-        Raises ValueError, and changes nothing, if a bounded semaphore would have more permits than at first. With
-        ``holders_only``, raises RuntimeError if the caller's process or Ray task does not hold so many.
+        Raises CallTimeout after ``timeout`` seconds of waiting.
+        """
+        raise OnlyByHandle
+
+    @method
+    @gives_back
+    def release(self, n: int = 1) -> None:
+        """Release ``n`` permits. Raises ValueError if ``n`` is below one.
+
+        With ``holders_only``, raises RuntimeError, and releases nothing, if the caller's process or Ray task holds
+        fewer.
         """
         n = at_least_one(n)
         call = current()
@@ -214,8 +246,12 @@ class DSemaphore(Primitive):
         self._holdings.give_back(call.owner, n)
         self._add(n)
 
-    def resize(self, value: int, _concoord_command: CallContext | None = None) -> None:
-        """Set the total number of permits, including those that are held. Nobody loses a permit."""
+    @method
+    def resize(self, value: int) -> None:
+        """Set the total number of permits, including those that are held. A retry is safe.
+
+        Nobody loses a permit: if more are held, none is free until enough of them are released.
+        """
         value = _permits(value)
         current().effects.changing()
         if self._bound is not None:
@@ -226,38 +262,56 @@ class DSemaphore(Primitive):
         self._value = value - self._holdings.total
         self._serve()
 
-    def inspect(self) -> Inspection:
-        """Return who holds permits, the longest first, and who waits."""
-        return inspect(self)
+    @method
+    @readonly
+    def value(self) -> int:
+        """Return how many permits are free; below zero if more are held than ``resize`` has left."""
+        return self._value
 
-    # The interface of ``Primitive``.
+    @method
+    @readonly
+    def locked(self) -> bool:
+        """Return whether ``acquire`` would have to wait."""
+        return self._value < 1 or len(self._queue) > 0
 
+    @method
+    @readonly
+    def describe(self) -> str:
+        """Return the semaphore's repr, with its count."""
+        return repr(self)
+
+    # The hooks of ``Primitive``.
+
+    @override
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """See ``Primitive``. The depth is how many permits one call took."""
+        """Return the grants. The depth of each is its number of permits."""
         return self._holdings.held()
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
         return (self._queue,)
 
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """See ``Primitive``. The calls behind it may want fewer permits."""
+        """Serve the calls behind the waiter, which may want fewer permits."""
         self._serve()
         return False
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
         self._serve()
 
+    @override
     def _give_back(self, grant: Any) -> None:
-        """See ``Primitive``. The permits are free again, whoever has released permits in the meantime."""
+        """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
         current().effects.changing()
         may_make = self._bound is None and not self._holders_only
         permits, made = self._holdings.undo(grant)
         self._add(permits if may_make else permits - made)
 
+    @override
     def _release_scope(self, scope: Scope) -> None:
-        """See ``Primitive``. The scope's permits are free again."""
+        """Free the scope's permits."""
         self._add(sum(left for _, left in self._holdings.end(scope)))
 
     def _check_can_be_had(self, n: int) -> None:
@@ -281,10 +335,11 @@ class DSemaphore(Primitive):
             self._queue.wake(waiter, True)
 
 
-class DBoundedSemaphore(DSemaphore):
-    """A semaphore for use inside replicated objects that never has more permits than at first."""
+@stored("BoundedSemaphore")
+class BoundedSemaphore(Semaphore):
+    """A semaphore that never has more permits than at first: releasing too many raises ValueError."""
 
-    def __init__(self, value: int = 1, *, holders_only: bool = False) -> None:
+    def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         super().__init__(value, holders_only=holders_only)
         self._bound = self._value
 

@@ -1,43 +1,41 @@
-"""The typed handles of the shipped classes have all their methods."""
+"""The shipped classes are exported, typed, and need no Ray."""
 
 from __future__ import annotations
 
-import ast
-import inspect
-import re
 import sys
 from typing import Any
 
-import pytest
-
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.api import shipped
 from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.typed import Creator, TypedMethod
 from tests.machine.log import calling
 from tests.support.members import members
 
-TREE = ast.parse(inspect.getsource(shipped))
+
+def test_every_shipped_class_is_exported_as_a_replicated_subclass() -> None:
+    assert "Lock" in objects.__all__
+    for name in objects.__all__:
+        exported, plain = getattr(concoord, name), getattr(objects, name)
+        assert exported.__bases__ == (plain,)
+        assert hasattr(exported, "remote")
+        assert not hasattr(plain, "remote")
 
 
-def typed_methods(handle: str) -> set[str]:
-    """Return the method names of a class of handles that only type checkers see, with those of its bases."""
-    (cls,) = [node for node in ast.walk(TREE) if isinstance(node, ast.ClassDef) and node.name == handle]
-    declared = re.findall(r"^ +(?:self\.|def )?(\w+)(?: = _|: _|\(self)", ast.unparse(cls), re.MULTILINE)
-    own = set(declared) - {"__init__", "__enter__"}
-    bases = {ast.unparse(base).partition("[")[0] for base in cls.bases}
-    return own.union(*map(typed_methods, bases.intersection(objects.__all__)))
+def test_the_types_of_shipped_objects_describe_the_real_classes() -> None:
+    """The type checker does the work here. The protocols in ``runtime.typed`` cannot name these classes."""
+
+    def as_protocols(
+        method: concoord.Method[[int], str], cls: concoord.ReplicatedClass[[int], str]
+    ) -> tuple[TypedMethod[[int], str], Creator[[int], str]]:
+        return method, cls
+
+    assert isinstance(concoord.Lock.options(name="a"), concoord.ReplicatedClass)
 
 
-@pytest.mark.parametrize("name", objects.__all__)
-def test_a_typed_handle_has_the_methods_of_its_class(name: str) -> None:
-    cls = getattr(objects, name)
-    assert typed_methods(cls.__name__) == set(method_flags(cls))
-
-
-def test_all_shipped_classes_are_exported() -> None:
-    assert set(objects.__all__) <= set(concoord.__all__)
-    assert all(hasattr(concoord, name) for name in concoord.__all__)
+def test_a_handle_offers_no_hooks_or_steps_of_its_primitive() -> None:
+    public = "acquire acquire_all acquire_fenced force_release holding inspect locked lost release release_all"
+    assert sorted(method_flags(concoord.RLock)) == public.split()
 
 
 class Modules:

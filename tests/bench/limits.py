@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import ray
 import uvloop
@@ -181,7 +181,9 @@ class _Sessions(LeaderClient):
 def sessions() -> None:
     async def hold(clients: int, each: int, event: concoord.Event) -> None:
         event.is_set()  # This process learns the directory.
-        made = [_Sessions(each, Call(event.concoord_reference()[1], "wait", "1", b"")) for _ in range(clients)]
+        made = [
+            _Sessions(each, Call(cast("Any", event).concoord_reference()[1], "wait", "1", b"")) for _ in range(clients)
+        ]
         for client in made:
             await client.start()
             await asyncio.sleep(0.005)

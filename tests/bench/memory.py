@@ -11,7 +11,6 @@ import asyncio
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 import ray
 
@@ -35,7 +34,7 @@ def _resident_bytes(pid: int) -> int:
     return pages * 4096
 
 
-async def load(counter: concoord.Handle[Any], commands: int) -> None:
+async def load(counter: concoord.Counter, commands: int) -> None:
     """Increment so many times."""
     left = iter(range(commands))
 

@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 from concoord_ray import objects
+from concoord_ray.classic import samples
 from concoord_ray.classic.proxy import OWN_DEFAULT, Proxy
-from concoord_ray.classic.proxy_writer import find_harm, literal, proxy_source
+from concoord_ray.classic.proxy_writer import _check_harmless, find_harm, literal, proxy_source
 from concoord_ray.classic.user_classes import load_class, locate
 from concoord_ray.cli import main
 from concoord_ray.runtime.methods import getter, method_flags
@@ -255,11 +256,9 @@ def test_harmless_code_is_accepted(text: str, tmp_path: Path) -> None:
     assert find_harm(source, tmp_path) == []
 
 
-@pytest.mark.parametrize("name", objects.__all__)
+@pytest.mark.parametrize("name", [*objects.__all__, *samples.__all__])
 def test_every_shipped_class_is_accepted(name: str) -> None:
-    place = locate(f"{name.lower()}.{name}")
-    assert place.source is not None
-    assert find_harm(place.source, place.root) == []
+    _check_harmless(locate(f"{name.lower()}.{name}"))
 
 
 def test_modules_that_a_packages_init_imports_are_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -469,7 +468,11 @@ def test_a_proxy_has_the_signatures_and_docstrings_of_its_class(folder: Path) ->
 def test_generated_proxies_pass_ruff(folder: Path) -> None:
     (folder / "odd.py").write_text(ODD)
     (folder / "semaphore.py").write_text(TUTORIAL)
-    names = ["odd.Odd", "semaphore.Semaphore", *(f"{name.lower()}.{name}" for name in objects.__all__)]
+    names = [
+        "odd.Odd",
+        "semaphore.Semaphore",
+        *(f"{name.lower()}.{name}" for name in (*objects.__all__, *samples.__all__)),
+    ]
     for number, name in enumerate(names):
         text = proxy_source(load_class(name), name, futures=number % 2 > 0)
         (folder / f"proxy{number}.py").write_text(text, encoding="utf-8")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray import objects
+from concoord_ray.classic import samples
 from concoord_ray.classic.user_classes import load_class, locate
 from concoord_ray.errors import ConfigurationError
 from tests.objects.calls import Story
@@ -73,9 +74,9 @@ def test_the_semaphore_of_the_tutorial_works(folder: Path) -> None:
     assert repr(story.log.executors[0].objects.instances()[0][1]) == "<DSemaphore count=0>"
 
 
-@pytest.mark.parametrize("name", objects.__all__)
+@pytest.mark.parametrize("name", [*objects.__all__, *samples.__all__])
 def test_shipped_classes_are_found_by_the_names_of_concoord(name: str) -> None:
-    cls = getattr(objects, name)
+    cls = getattr(samples if name in samples.__all__ else objects, name)
     names = [f"{name.lower()}.{name}", f"concoord.object.{name.lower()}.{name}", f"concoord.{name}"]
     assert [load_class(each) for each in [*names, f"{cls.__module__}.{name}"]] == [cls] * 4
 

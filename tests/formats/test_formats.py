@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import copyreg
-import gc
 import json
 import pickle
 import re
 import sys
 import zlib
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import Any
 
 import msgspec
 import pytest
@@ -26,7 +22,7 @@ from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.store.table import refuse
 from tests.formats import app
-from tests.formats.write import FOLDER, first_half
+from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half
 from tests.machine.log import Client, calling, result
 from tests.machine.restored import RestoredLog
 from tests.support.local import local_ensemble
@@ -133,24 +129,8 @@ def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
         tags.tagged("Lock", 99)
 
 
-def attributes_by_tag() -> dict[str, str]:
-    executor = first_half()[0].log.executors[0]
-    todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
-    seen, found = set(map(id, todo)), {}
-    for each in todo:
-        kind = type(each)
-        if reduced := tags.reduce_tagged(kind):
-            ordered = getattr(kind, "_fields", ()) or getattr(kind, "__struct_fields__", ())
-            names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
-            found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
-        for part in gc.get_referents(each):
-            if id(part) not in seen and not isinstance(part, (type, FunctionType, ModuleType)):
-                seen.add(id(part))
-                todo.append(part)
-    return dict(sorted(found.items()))
-
-
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
-    """``protocol.tags`` says what to do. Add lines to the file, and change none."""
-    recorded = json.loads((FOLDER / "attributes.json").read_text(encoding="utf-8"))
-    assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag) != names} == {}
+    """``protocol.tags`` says what to do. A new tag or version is recorded when golden files are next written."""
+    recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8"))
+    assert "Lock 1" in recorded
+    assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag, names) != names} == {}

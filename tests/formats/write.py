@@ -1,22 +1,30 @@
 """Write golden files of the present format: ``python -m tests.formats.write``, under two versions of Python.
 
 A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. Files are never replaced.
+``attributes.json`` gets a line for each new tag or version; its other lines stay as they are.
 """
 
 from __future__ import annotations
 
+import copyreg
+import gc
+import inspect
+import json
 import os
 import sys
 import zlib
 from pathlib import Path
+from types import FunctionType, ModuleType
 from typing import Any
 
 import msgspec
 
 import concoord_ray as concoord
 from concoord_ray import objects
+from concoord_ray.classic import samples
 from concoord_ray.disk.files import write_file
 from concoord_ray.pickling.versions import ship_by_value
+from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Delete, encode_message
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from tests.formats import app
@@ -26,7 +34,7 @@ from tests.machine.restored import RestoredLog
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
 SHIPPED = sorted(set(objects.__all__) - {"Dict"})
-_ARGUMENTS: dict[str, tuple[Any, ...]] = {"Barrier": (2,), "CountDownLatch": (1,), "RateLimiter": (1,)}
+ATTRIBUTES = FOLDER / "attributes.json"
 
 
 def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> int:
@@ -36,11 +44,18 @@ def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> i
     return int(result(client.ask(command)).object_id)
 
 
+def _arguments(name: str) -> list[int]:
+    """Return a 2 for each required argument of a shipped class, as in ``Barrier(2)``."""
+    _, *parameters = inspect.signature(getattr(objects, name).__init__).parameters.values()
+    return [2 for each in parameters if each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD]
+
+
 def first_half() -> tuple[Client, dict[str, int]]:
     """Use every kind of object. Session 1 holds, session 2 waits, and session 3 has ended."""
     log = RestoredLog()
     holder, waiter, gone = log.open(), log.open(), log.open()
-    ids = {name: _create(holder, name, getattr(concoord, name), *_ARGUMENTS.get(name, ())) for name in SHIPPED}
+    ids = {name: _create(holder, name, getattr(concoord, name), *_arguments(name)) for name in SHIPPED}
+    ids |= {name: _create(holder, name, getattr(samples, name)) for name in samples.__all__}
     for name in ("jobs", "staff"):
         ids[name] = _create(holder, name, app.Jobs)
     ids["boss"] = _create(holder, "boss", app.Boss, Handle(ids["staff"]))
@@ -72,10 +87,29 @@ def first_half() -> tuple[Client, dict[str, int]]:
     return holder, ids
 
 
+def attributes_by_tag() -> dict[str, str]:
+    executor = first_half()[0].log.executors[0]
+    todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
+    seen, found = set(map(id, todo)), {}
+    for each in todo:
+        kind = type(each)
+        if reduced := tags.reduce_tagged(kind):
+            ordered = getattr(kind, "_fields", ()) or getattr(kind, "__struct_fields__", ())
+            names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
+            found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
+        for part in gc.get_referents(each):
+            if id(part) not in seen and not isinstance(part, (type, FunctionType, ModuleType)):
+                seen.add(id(part))
+                todo.append(part)
+    return dict(sorted(found.items()))
+
+
 def main() -> None:
     backup = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
     if backup.exists():
         raise SystemExit(f"{backup.name} exists.")
+    recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8")) if ATTRIBUTES.exists() else {}
+    ATTRIBUTES.write_text(json.dumps(attributes_by_tag() | recorded, indent=2, sort_keys=True) + "\n", encoding="utf-8")
     for name in (app.__name__, "dataclasses", "reprlib"):  # Functions take the paths of their modules along.
         ship_by_value(name.partition(".")[0])  # Decided by the true path.
         sys.modules[name].__file__ = name.replace(".", "/") + ".py"

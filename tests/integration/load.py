@@ -11,7 +11,6 @@ from typing import Any
 
 import ray
 
-from concoord_ray import Handle
 from tests.integration.waiting import until
 from tests.sim.history import History, Operation
 
@@ -27,7 +26,7 @@ PATHS = ("direct", "aio", "remote")
 class Load:
     """Increments, and now and then reads, from many callers. ``run`` may be called several times."""
 
-    def __init__(self, counter: Handle[Any], name: str) -> None:
+    def __init__(self, counter: Any, name: str) -> None:
         self.increments = 0
         self._counter = counter
         self._name = name

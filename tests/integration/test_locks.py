@@ -66,7 +66,7 @@ def test_an_object_without_acquire_is_no_context_manager() -> None:
 @pytest.mark.promise
 def test_a_lock_excludes_tasks_of_other_processes() -> None:
     @ray.remote
-    def critical(lock: Handle[Any], journal: Handle[Any], worker: int) -> None:
+    def critical(lock: concoord.Lock, journal: Handle[Any], worker: int) -> None:
         for _ in range(5):
             with lock:
                 journal.add(("enter", worker))
@@ -163,7 +163,7 @@ WAIT_S = 60.0
 
 def test_a_write_block_waits_for_a_read_block() -> None:
     @ray.remote
-    def write(lock: Handle[Any], log: Handle[Any]) -> None:
+    def write(lock: concoord.RWLock, log: concoord.Queue) -> None:
         with lock.write(name="a writer"):
             log.put("written")
 
@@ -186,7 +186,7 @@ def test_several_locks_are_taken_in_any_order_without_a_deadlock() -> None:
         return tokens
 
     @ray.remote
-    def nest(first: Handle[Any], second: Handle[Any], rounds: int) -> None:
+    def nest(first: concoord.Lock, second: concoord.Lock, rounds: int) -> None:
         for _ in range(rounds):
             with first, second:
                 pass

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import itertools
 import queue
-from typing import Any
 
 import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray import Handle
 from tests.integration.drivers import Drivers
 from tests.integration.waiting import until
 
@@ -20,7 +18,7 @@ WAIT_S = 60.0
 
 def test_a_writer_waits_for_a_reader() -> None:
     @ray.remote
-    def write(lock: Handle[Any]) -> bool:
+    def write(lock: concoord.RWLock) -> bool:
         taken: bool = lock.acquire_write()
         lock.release_write()
         return taken
@@ -39,7 +37,7 @@ def test_a_writer_waits_for_a_reader() -> None:
 
 def test_a_latch_waits_for_tasks_of_other_processes() -> None:
     @ray.remote
-    def work(latch: Handle[Any]) -> None:
+    def work(latch: concoord.CountDownLatch) -> None:
         latch.count_down()
 
     latch = concoord.CountDownLatch.remote(3)
@@ -51,7 +49,7 @@ def test_a_latch_waits_for_tasks_of_other_processes() -> None:
 
 def test_a_queue_gives_each_item_to_one_consumer() -> None:
     @ray.remote
-    def consume(jobs: Handle[Any], count: int) -> list[int]:
+    def consume(jobs: concoord.Queue, count: int) -> list[int]:
         return [jobs.get(timeout=WAIT_S) for _ in range(count)]
 
     jobs = concoord.Queue.remote(5)
@@ -72,7 +70,7 @@ def test_a_queue_gives_each_item_to_one_consumer() -> None:
 
 def test_a_queue_redelivers_the_jobs_of_killed_workers_and_failed_tasks(drivers: Drivers) -> None:
     @ray.remote(max_retries=0)
-    def fail(jobs: Handle[Any]) -> None:
+    def fail(jobs: concoord.Queue) -> None:
         raise RuntimeError(jobs.get())
 
     jobs = concoord.PriorityQueue.options(name="jobs").remote(redeliver=True)
@@ -100,7 +98,7 @@ def test_a_queue_redelivers_the_jobs_of_killed_workers_and_failed_tasks(drivers:
 
 def test_a_holders_only_semaphore_refuses_releases_by_others() -> None:
     @ray.remote
-    def release(permits: Handle[Any]) -> None:
+    def release(permits: concoord.Semaphore) -> None:
         permits.release()
 
     permits = concoord.Semaphore.remote(2, holders_only=True)
@@ -153,7 +151,7 @@ def test_a_dict_entry_expires_without_further_writes() -> None:
 
 def test_compare_and_set_succeeds_for_one_caller() -> None:
     @ray.remote
-    def claim(leader: Handle[Any], who: int) -> bool:
+    def claim(leader: concoord.AtomicReference, who: int) -> bool:
         won: bool = leader.compare_and_set(None, who)
         return won
 

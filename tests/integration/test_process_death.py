@@ -102,7 +102,7 @@ def test_a_restarted_gateway_still_detects_dead_processes(name: str, drivers: Dr
 @pytest.mark.promise
 def test_the_lock_and_permit_of_a_ray_task_are_released_when_it_ends(name: str) -> None:
     @ray.remote
-    def forget(lock: Handle[Any], semaphore: Handle[Any]) -> bool:
+    def forget(lock: Handle[Any], semaphore: concoord.Semaphore) -> bool:
         return bool(lock.acquire() and ray.get(semaphore.acquire.remote()))
 
     lock, semaphore = lock_in(name), concoord.Semaphore.options(ensemble=name).remote(1)
@@ -113,7 +113,7 @@ def test_the_lock_and_permit_of_a_ray_task_are_released_when_it_ends(name: str) 
 
 def test_a_ray_task_keeps_its_lock_while_it_runs(name: str) -> None:
     @ray.remote
-    def hold(lock: Handle[Any], go: Handle[Any]) -> bool:
+    def hold(lock: Handle[Any], go: concoord.Event) -> bool:
         lock.acquire()
         ray.get(ray.remote(lambda: None).remote())  # Blocked in Ray's own code, a task still runs.
         assert go.wait(timeout=WAIT_S)
@@ -130,7 +130,7 @@ def test_a_ray_task_keeps_its_lock_while_it_runs(name: str) -> None:
 
 def test_the_next_task_of_a_worker_does_not_own_the_lock_of_the_last_one(name: str) -> None:
     @ray.remote
-    def enter(lock: Handle[Any]) -> tuple[int, bool, int]:
+    def enter(lock: concoord.RLock) -> tuple[int, bool, int]:
         return os.getpid(), lock.acquire(timeout=WAIT_S), lock.inspect().holders[0].depth
 
     lock = concoord.RLock.options(ensemble=name).remote()

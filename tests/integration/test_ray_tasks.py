@@ -63,7 +63,7 @@ def test_a_task_keeps_its_locks_while_its_threads_call(name: str) -> None:
     """In Ray each thread has its own task id. A call with another id must not end the task's holdings."""
 
     @ray.remote
-    def hold(mine: Handle[Any], its: Handle[Any], done: Handle[Any]) -> None:
+    def hold(mine: Handle[Any], its: Handle[Any], done: concoord.Event) -> None:
         mine.acquire()
         thread = threading.Thread(target=its.acquire)
         thread.start()
@@ -83,7 +83,7 @@ def test_a_task_keeps_its_locks_while_its_threads_call(name: str) -> None:
 
 def test_the_lock_of_a_thread_is_released_when_its_task_ends(name: str) -> None:
     @ray.remote
-    def hold(lock: Handle[Any], done: Handle[Any]) -> None:
+    def hold(lock: Handle[Any], done: concoord.Event) -> None:
         def work() -> None:
             lock.acquire()
             assert done.wait(timeout=WAIT_S)
@@ -139,7 +139,7 @@ def test_a_retried_task_does_not_own_the_lock_of_its_first_attempt(name: str, tm
     """Both attempts have the same task id, and often the same worker."""
 
     @ray.remote(max_retries=3, retry_exceptions=True)
-    def enter(lock: Handle[Any], path: Path) -> int:
+    def enter(lock: concoord.RLock, path: Path) -> int:
         assert lock.acquire(timeout=WAIT_S)
         if not path.exists():
             path.touch()

@@ -25,7 +25,7 @@ from tests.integration.waiting import until
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
 
-def taken_semaphore() -> Handle[Any]:
+def taken_semaphore() -> concoord.Semaphore:
     """A semaphore whose one permit this test holds."""
     semaphore = concoord.Semaphore.remote(1)
     assert semaphore.acquire()

@@ -114,7 +114,7 @@ def resident(own_ensemble: MakeEnsemble) -> Iterator[Any]:
         kill(actor)
 
 
-def check(resident: Any, value: int, handle: Handle[Any]) -> None:
+def check(resident: Any, value: int, handle: Any) -> None:
     """Check an old process's view of the new ensemble, whose counter stands at ``value``."""
     asked_s = time.monotonic()
     assert ray.get(resident.names.remote(), timeout=PATIENCE_S) == ["counter", "semaphore", "lock"]

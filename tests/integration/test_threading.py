@@ -12,7 +12,6 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray import Handle
 from concoord_ray.threadingobject import DSemaphore
 from tests.integration.waiting import until
 
@@ -46,7 +45,7 @@ def begin(request: pytest.FixtureRequest) -> Iterator[Begin]:
     loop.close()
 
 
-def waiters(handle: Handle[Any]) -> int:
+def waiters(handle: Any) -> int:
     return len(handle.inspect().waiting)
 
 

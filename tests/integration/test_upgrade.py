@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import ray
@@ -152,7 +152,7 @@ def test_old_handles_reach_the_new_methods() -> None:
 def test_stored_handles_stay_alive_or_are_refused() -> None:
     table: Any = concoord.Map.remote()
     table.set("c", concoord.Counter.remote())
-    witness = concoord.Counter.remote().concoord_reference()[1]
+    witness = cast("Any", concoord.Counter.remote()).concoord_reference()[1]
     client = table.concoord_attachment().client
 
     def are_handles_dropped() -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.runtime.context import CallContext, current, now, random
+from concoord_ray.runtime.context import current, now, random
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.waiting import Parked
 from concoord_ray.threadingobject import DLock, DSemaphore
@@ -87,18 +87,18 @@ class Blocker:
     """Methods that block in every way, right and wrong. Two objects may share one lock."""
 
     def __init__(self, lock: Any = None, *, wait: bool = False) -> None:
-        self.lock = DLock() if lock is None else lock._concoord_mutex
+        self.lock = DLock() if lock is None else lock
         self.semaphore = DSemaphore(0)
         if wait:
             self.semaphore.acquire()
 
-    def acquire(self, _concoord_command: CallContext, timeout: float = -1) -> bool | Parked:
+    def acquire(self, _concoord_command: Any, timeout: float = -1) -> bool | Parked:
         return self.lock.acquire(_concoord_command, timeout=timeout)
 
     def release(self) -> None:
         self.lock.release()
 
-    def take_permit(self, _concoord_command: CallContext) -> bool | Parked:
+    def take_permit(self, _concoord_command: Any) -> bool | Parked:
         return self.semaphore.acquire(_concoord_command)
 
     def put_permit(self) -> None:

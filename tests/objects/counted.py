@@ -10,6 +10,7 @@ from typing import Any
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.runtime.methods import blocking, readonly
+from concoord_ray.runtime.typed import method
 from concoord_ray.threadingobject import DSemaphore
 
 
@@ -24,7 +25,8 @@ class CountedSemaphore(DSemaphore):
     def is_exact(self) -> bool:
         return self._value == self._expected
 
-    def release(self, _concoord_command: Any = None, n: int = 1) -> None:
+    @method
+    def release(self, n: int = 1) -> None:
         self._expected += n
         super().release(n=n)
 

@@ -274,14 +274,14 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
     assert state(executor) == state(another)
 
 
-def test_restored_sessions_refer_to_the_primitives_inside_of_the_objects() -> None:
+def test_restored_sessions_refer_to_the_restored_primitives() -> None:
     log = RandomLog(FAMILIES["lock"], "holdings")
     executor = StateMachine("here")
     held = granted = 0
     for slot, batch in enumerate(log.batches):
         outcome(executor, slot, batch)
         another = restored(executor)
-        mutex = next((instance._concoord_mutex for _, instance in another.objects.instances()), None)
+        mutex = next((instance for _, instance in another.objects.instances()), None)
         for session in another.state.sessions.values():
             assert all(list(holding) == [mutex] for holding in session.holdings.values())
             held += len(session.holdings)

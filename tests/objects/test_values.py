@@ -1,8 +1,7 @@
-"""Values and collections: Counter, AtomicLong, AtomicReference, Map, Set, and those of ConCoord."""
+"""Values and collections: Counter, AtomicLong, AtomicReference, Map and Set."""
 
 from __future__ import annotations
 
-from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -10,16 +9,10 @@ import pytest
 from concoord_ray.objects import (
     AtomicLong,
     AtomicReference,
-    Bank,
-    BinaryTree,
     Counter,
-    JobManager,
-    Log,
     Map,
     Set,
-    Stack,
 )
-from concoord_ray.objects.values import Job
 from tests.objects.calls import Story
 
 
@@ -223,95 +216,3 @@ def test_removing_an_unknown_member_of_a_set_raises() -> None:
     story.call("x", "remove", "a")
     assert isinstance(story.fails("x", "remove", "a"), KeyError)
     assert story.read("members") == {"b"}
-
-
-def test_a_bank_pays_out_no_more_than_the_balance() -> None:
-    story = Story(Bank)
-    assert [story.call("a", "open", 1), story.call("b", "open", 1)] == [True, False]
-    assert [story.call("a", "deposit", 1, 70), story.call("a", "debit", 1, 30)] == [70, 40]
-    assert story.call("b", "debit", 1, 41) is False
-    assert story.call("b", "debit", 1, 40) == 0
-    assert story.call("a", "deposit", 1, Decimal("0.10")) == Decimal("0.10")
-    assert story.call("a", "balance", 1) == Decimal("0.10")
-    assert story.call("a", "close", 1) is True
-    for method, args in [("close", ()), ("balance", ()), ("debit", (5,)), ("deposit", (5,))]:
-        assert isinstance(story.fails("a", method, 1, *args), KeyError)
-
-
-@pytest.mark.parametrize(
-    ("amount", "error"), [(-1, ValueError), (float("nan"), ValueError), (float("inf"), ValueError), ("1", TypeError)]
-)
-@pytest.mark.parametrize("method", ["deposit", "debit"])
-def test_a_bank_refuses_amounts_that_are_negative_or_no_number(method: str, amount: Any, error: type) -> None:
-    story = Story(Bank)
-    story.call("a", "open", "x")
-    story.call("a", "deposit", "x", 10)
-    assert isinstance(story.fails("a", method, "x", amount), error)
-    assert story.call("a", "balance", "x") == 10
-
-
-def test_a_stack_returns_the_last_item_first() -> None:
-    story = Story(Stack)
-    for item in "abc":
-        story.call("x", "append", item)
-    assert [story.call("x", "pop"), story.call("y", "pop")] == ["c", "b"]
-    assert (story.read("get_stack"), story.read("get_size")) == (["a"], 1)
-    story.call("x", "pop")
-    assert isinstance(story.fails("x", "pop"), IndexError)
-
-
-def test_writing_a_log_replaces_its_entries() -> None:
-    story = Story(Log)
-    story.call("x", "append", "one")
-    story.call("y", "append", 2)
-    assert (story.read("read"), story.read("get_entries")) == ("one 2", ["one", 2])
-    story.call("x", "write", "new")
-    assert story.read("read") == "new"
-
-
-def test_a_binary_tree_finds_and_deletes_inserted_items() -> None:
-    story = Story(BinaryTree)
-    assert story.read("get_depth") == 0
-    for data in (5, 3, 8, 3):
-        story.call("x", "insert", data)
-    story.call("x", "add_node", 1)
-    assert [story.read(method) for method in ("get_min", "get_max", "get_size", "get_depth")] == [1, 8, 5, 3]
-    assert [story.call("x", "find", 3), story.call("x", "find", 4), story.call("x", "find", 9)] == [True, False, False]
-    assert [story.call("x", "delete", 3) for _ in range(3)] == [True, True, False]
-    assert isinstance(story.fails("x", "insert", "text"), TypeError)
-    assert story.read("get_size") == 3
-    assert isinstance(Story(BinaryTree).fails("x", "get_min"), IndexError)
-
-
-def test_a_job_is_identified_by_its_id_also_after_an_update() -> None:
-    story = Story(JobManager)
-    backup, report = Job("backup", 1, 100), Job("report", 2)
-    story.call("x", "schedule", backup)
-    story.call("x", "schedule", report)
-    story.call("y", "update", backup, "time", 200)
-    assert [(job.name, job.time) for job in story.read("list_jobs")] == [("backup", 200), ("report", None)]
-    story.call("x", "deschedule", backup)
-    assert story.read("list_jobs") == [report]
-    assert isinstance(story.fails("x", "deschedule", backup), ValueError)
-
-
-def test_a_job_may_be_a_dict() -> None:
-    story = Story(JobManager)
-    story.call("x", "schedule", {"name": "backup"})
-    story.call("x", "update", {"name": "backup"}, "at", 3)
-    assert story.read("list_jobs") == [{"name": "backup", "at": 3}]
-
-
-@pytest.mark.parametrize(
-    ("cls", "calls", "shown"),
-    [
-        (Bank, [("open", 7), ("deposit", 7, 5)], "Account 7: balance = $5.00"),
-        (Stack, [("append", 1)], "<Stack [1]>"),
-        (JobManager, [("schedule", Job("backup", 1, 2))], "Job 1: backup @ 2"),
-    ],
-)
-def test_the_text_of_an_object_shows_its_contents(cls: type, calls: list[tuple[Any, ...]], shown: str) -> None:
-    story = Story(cls)
-    for method, *args in calls:
-        story.call("x", method, *args)
-    assert str(story.log.executors[0].objects.instances()[0][1]) == shown

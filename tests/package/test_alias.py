@@ -11,6 +11,7 @@ from types import ModuleType
 import pytest
 
 from concoord_ray import objects, threadingobject
+from concoord_ray.classic import samples
 from concoord_ray.runtime.context import CallContext
 from tests.objects.calls import Story
 from tests.package.test_house import ROOT
@@ -35,7 +36,12 @@ def test_each_class_has_a_module_of_its_own_name_as_in_concoord(package: ModuleT
     assert import_module(f"{original}.{name.lower()}") is ours
     assert getattr(ours, name) is getattr(package, name)
     assert ours.__spec__ is not None
-    assert ours.__spec__.name == ours.__name__ == getattr(package, name).__module__
+    assert ours.__spec__.name == ours.__name__
+
+
+@pytest.mark.parametrize("name", samples.__all__)
+def test_concoords_samples_have_their_modules_too(name: str) -> None:
+    assert getattr(import_module(f"concoord.object.{name.lower()}"), name) is getattr(samples, name)
 
 
 @pytest.mark.parametrize("module", ["concoord.object.rlock", "concoord_ray.objects.rlock"])

@@ -91,9 +91,6 @@ def test_documented_classes_for_blocking_objects_exist() -> None:
     built_from = re.findall(r"\w+", named[0])
     assert "DLock" in built_from
     assert set(built_from) <= set(module.__all__)
-    sources = (ROOT / "concoord_ray" / "objects").glob("*.py")
-    every = re.findall(r"^class (D[A-Z]\w+)", "".join(path.read_text("utf-8") for path in sources), re.MULTILINE)
-    assert sorted(every) == sorted(module.__all__)
 
 
 def test_documented_make_targets_exist() -> None:

@@ -601,7 +601,7 @@ class NoLostWakeups:
                     call = waiter.note.call
                     if objects._guard_holds(record, call, []):
                         raise Broken(self, f"{by}, slot {executor.next_slot - 1}: {call.method} waits, and may run")
-            for primitive in vars(record.instance).values():
+            for primitive in (record.instance, *vars(record.instance).values()):
                 if isinstance(primitive, Primitive):
                     fault = self._fault(primitive)
                     if fault:
@@ -618,7 +618,7 @@ class NoLostWakeups:
 def _lock(lock: Any) -> str:
     if lock.locked():
         return ""
-    could_have_it = any(not any(other.locked() for other in waiter.note.locks) for waiter in lock.queue)
+    could_have_it = any(not any(other.locked() for other in waiter.note.locks) for waiter in lock._queue)
     return "it is free, and a call waits" if could_have_it or len(lock._watchers) else ""
 
 

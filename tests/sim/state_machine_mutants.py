@@ -11,8 +11,8 @@ from concoord_ray.errors import SessionExpired
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
-from concoord_ray.objects.locks import Claim
-from concoord_ray.objects.semaphores import Hold, Holdings
+from concoord_ray.objects.locks import _LockRequest
+from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.runtime.context import Waiter, current, entered
@@ -192,18 +192,18 @@ STATE_MACHINE = (
 )
 
 
-def _frees_all_levels(self: DRLock, _concoord_command: Any = None, token: int | None = None) -> None:
-    if not self.is_owned_by(current().owner):
+def _frees_all_levels(self: DRLock, token: int | None = None) -> None:
+    if not self._is_owned_by(current().owner):
         raise RuntimeError("cannot release un-acquired lock")
-    self.free(taken=False)
+    self._free(taken=False)
 
 
 def _is_everybodys(original: Any) -> Any:
     return lambda self, owner: self.locked()
 
 
-def _keeps_the_lock(self: DLock) -> Claim:
-    return Claim(depth=self._depth, known_token=self._token)
+def _keeps_the_lock(self: DLock) -> _LockRequest:
+    return _LockRequest(depth=self._depth, known_token=self._token)
 
 
 def _returns_without_the_lock(self: DCondition, waiter: Any) -> bool:
@@ -211,7 +211,7 @@ def _returns_without_the_lock(self: DCondition, waiter: Any) -> bool:
 
 
 def _restores_one_level(original: Any) -> Any:
-    def give_up(self: DLock) -> Claim:
+    def give_up(self: DLock) -> _LockRequest:
         return original(self)._replace(depth=self._depth + 2)  # type: ignore[no-any-return]
 
     return give_up
@@ -223,7 +223,7 @@ def _loses_the_notified(self: DCondition) -> None:
         waiter.deadline_ns = None
 
 
-def _wakes_the_first_only(self: DBarrier, _concoord_command: Any = None, timeout: float | None = None) -> Any:
+def _wakes_the_first_only(self: DBarrier, timeout: float | None = None) -> Any:
     if self._broken:
         return 0
     if len(self._queue) > 0:
@@ -232,14 +232,14 @@ def _wakes_the_first_only(self: DBarrier, _concoord_command: Any = None, timeout
 
 
 def _tells_all_the_same(original: Any) -> Any:
-    def wait(self: DBarrier, _concoord_command: Any = None, timeout: float | None = None) -> Any:
-        number = original(self, _concoord_command, timeout)
+    def wait(self: DBarrier, timeout: float | None = None) -> Any:
+        number = original(self, timeout)
         return 0 if number is not PARKED else number
 
     return wait
 
 
-def _sets_silently(self: DEvent, _concoord_command: Any = None) -> None:
+def _sets_silently(self: DEvent) -> None:
     self._is_set = True
 
 
@@ -262,28 +262,28 @@ THREADING = (
     Mutant(
         "any caller can re-enter an RLock",
         Kind.THREADING,
-        lambda: patch.object(DLock, "is_owned_by", _is_everybodys(DLock.is_owned_by)),
+        lambda: patch.object(DLock, "_is_owned_by", _is_everybodys(DLock._is_owned_by)),
         frozenset({"MutualExclusion", "Linearizable", "NothingIsLeftHeld", "BehavesLikeThreading", "Liveness"}),
         50,
     ),
     Mutant(
-        "GuardInputs.wait does not release the lock",
+        "Condition.wait does not release the lock",
         Kind.THREADING,
-        replacing(DLock, "give_up", _keeps_the_lock),
+        replacing(DLock, "_give_up", _keeps_the_lock),
         frozenset({"Liveness"}),
         20,
     ),
     Mutant(
-        "GuardInputs.wait returns without the lock when it times out",
+        "Condition.wait returns without the lock when it times out",
         Kind.THREADING,
         replacing(DCondition, "_timed_out", _returns_without_the_lock),
         frozenset({"BehavesLikeThreading"}),
         20,
     ),
     Mutant(
-        "GuardInputs.wait restores more lock levels than it released",
+        "Condition.wait restores more lock levels than it released",
         Kind.THREADING,
-        lambda: patch.object(DLock, "give_up", _restores_one_level(DLock.give_up)),
+        lambda: patch.object(DLock, "_give_up", _restores_one_level(DLock._give_up)),
         frozenset({"Liveness"}),
         20,
     ),
@@ -354,7 +354,7 @@ THREADING = (
 
 
 def _first_only(self: DLock) -> Waiter | None:
-    first = self.queue.turn()
+    first = self._queue.turn()
     return first if first is not None and locks._is_free(first.note.locks) else None
 
 
@@ -387,7 +387,7 @@ LOCKS = (
     Mutant(
         "a waiter for several locks blocks the waiters behind it",
         Kind.LOCKS,
-        replacing(DLock, "next_waiter", _first_only),
+        replacing(DLock, "_next_waiter", _first_only),
         frozenset({"NoLostWakeups", "Liveness"}),
         150,
     ),
@@ -430,7 +430,7 @@ LOCKS = (
 
 
 def _only_what_is_out(original: Any) -> Any:
-    def undo(self: Holdings, hold: Hold) -> tuple[int, int]:
+    def undo(self: Holdings, hold: OutstandingGrant) -> tuple[int, int]:
         hold.returns = {}
         return original(self, hold)  # type: ignore[no-any-return]
 

@@ -1,0 +1,127 @@
+"""The base classes of the shipped objects.
+
+One class serves in two ways. ``concoord.Lock.remote()`` creates a replicated object of it. And a user's class can hold
+an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call has to wait there, the
+primitive's method returns ``PARKED``, which the user's method must return too.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from typing_extensions import Self, Unpack
+
+from concoord_ray.protocol.reports import Inspection
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.runtime.inspection import inspect
+from concoord_ray.runtime.methods import COMMAND, readonly
+from concoord_ray.runtime.typed import Creator, Options, Typed, TypedMethod, method
+
+T = TypeVar("T")
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+class NoSuchMethod:
+    """The type of a misspelled method of a shipped object, as type checkers name it in their errors."""
+
+
+class Shipped(Typed):
+    """Base of all shipped objects. It only tells type checkers about their handles."""
+
+    if TYPE_CHECKING:
+
+        @property
+        def name(self) -> str | None:
+            """A handle has the object's name for ``concoord.get``; None if the object has none."""
+            ...
+
+        def __getattr__(self, name: str) -> NoSuchMethod: ...
+
+
+class ShippedContainer(Shipped):
+    """Base of the generic objects, whose constructor arguments are not type-checked.
+
+    With the signatures of ``Typed``, mypy would not take ``Queue.remote()`` for a ``Queue[Any]``.
+    """
+
+    if TYPE_CHECKING:
+
+        @classmethod
+        def remote(cls, /, *args: Any, **kwargs: Any) -> Self:
+            """Create an object, and return its handle."""
+            ...
+
+        @classmethod
+        async def aio(cls, /, *args: Any, **kwargs: Any) -> Self:
+            """Do the same as ``remote``, for asyncio."""
+            ...
+
+        @classmethod
+        def options(cls, /, **options: Unpack[Options]) -> Creator[..., Self]:  # type: ignore[override]
+            """Return the class with other ``Options``, such as a name."""
+            ...
+
+
+class Enterable(Generic[T]):
+    """Tells type checkers that ``with handle`` gives a ``T``. Any handle with ``acquire`` and ``release`` does."""
+
+    if TYPE_CHECKING:
+
+        def __enter__(self) -> T: ...
+
+        def __exit__(self, *exception: object) -> None: ...
+
+        async def __aenter__(self) -> T: ...
+
+        async def __aexit__(self, *exception: object) -> None: ...
+
+
+def ignoring_command(function: _F) -> _F:
+    """Let a method accept ``_concoord_command``, in any position or as a keyword, and ignore it.
+
+    Objects that were written for ConCoord pass it on, as in ``self.semaphore.acquire(_concoord_command)``. Primitives
+    do not need it: they ask ``current()``.
+    """
+
+    @functools.wraps(function)
+    def without_command(*args: Any, **kwargs: Any) -> Any:
+        if kwargs:
+            kwargs.pop(COMMAND, None)
+        for argument in args:
+            if type(argument) is CallContext:
+                return function(*(each for each in args if each is not argument), **kwargs)
+        return function(*args, **kwargs)
+
+    return cast("_F", without_command)
+
+
+def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
+    """Make a read-only property, as ``threading`` has for ``barrier.parties``. Handles offer it as a method."""
+    return cast("TypedMethod[[], T]", property(readonly(getter)))
+
+
+class ShippedPrimitive(Primitive, Shipped):
+    """Base of the shipped objects in which calls can wait. ``Primitive`` has the hooks that a subclass overrides."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Apply ``ignoring_command`` to the public methods of our classes. Users' subclasses stay as written."""
+        super().__init_subclass__(**kwargs)
+        if cls.__module__.startswith(f"{PACKAGE}.objects."):
+            for name, member in list(vars(cls).items()):
+                if type(member) is FunctionType and not name.startswith("_"):
+                    setattr(cls, name, ignoring_command(member))
+
+    @method
+    @readonly
+    def inspect(self) -> Inspection:
+        """Return who holds something of this object, since when, and who waits."""
+        return inspect(self)
+
+    def _shown_name(self) -> str:
+        """Return the class's name for a repr. Our classes show ConCoord's names, as in ``<DSemaphore count=0>``."""
+        cls = type(self)
+        return f"D{cls.__name__}" if cls.__module__.startswith(f"{PACKAGE}.") else cls.__name__

@@ -1,0 +1,230 @@
+"""Events, latches and barriers: calls wait in them until something has happened, and nobody holds anything.
+
+Waiters are woken in order of arrival.
+
+**Event, CountDownLatch.** No call waits while the event is set, or while the latch's count is zero.
+
+**Barrier.** Fewer than ``parties`` calls wait. The last party empties the barrier within its own command, so no call
+of the next round mixes with this one. A waiter that times out breaks the barrier for all. A broken barrier has no
+waiters until it is reset. Deviation from ``threading``: a waiter that is cancelled, or whose process ends, does not
+break the barrier (as in ``asyncio.Barrier``), and another caller can come in its stead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, cast
+
+from typing_extensions import override
+
+from concoord_ray.errors import BrokenBarrierError
+from concoord_ray.objects.arguments import (
+    at_least_one,
+    wait_timeout_s,
+    whole_number,
+)
+from concoord_ray.objects.bases import (
+    ShippedPrimitive,
+    attribute,
+)
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import Waiter, current
+from concoord_ray.runtime.methods import (
+    blocking,
+    readonly,
+)
+from concoord_ray.runtime.typed import method
+from concoord_ray.runtime.waiting import Raised, WaitQueue
+
+
+@stored("Event")
+class Event(ShippedPrimitive):
+    """A flag that calls can wait for. It stays set when the process that set it ends."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._queue = WaitQueue()
+
+    def __repr__(self) -> str:
+        return f"<{self._shown_name()} {'set' if self._is_set else 'unset'}>"
+
+    @method
+    @readonly
+    def is_set(self) -> bool:
+        """Return whether the flag is set."""
+        return self._is_set
+
+    @method
+    def set(self) -> None:
+        """Set the flag, and wake all waiting calls."""
+        current().effects.changing()
+        self._is_set = True
+        while (waiter := self._queue.pop()) is not None:
+            self._queue.wake(waiter, True)
+
+    @method
+    def clear(self) -> None:
+        """Clear the flag."""
+        current().effects.changing()
+        self._is_set = False
+
+    @method
+    @blocking
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the flag is set. Return True, or False after ``timeout`` seconds."""
+        timeout_s = wait_timeout_s(timeout)
+        if self._is_set or timeout_s == 0:
+            return self._is_set
+        return cast("bool", self._queue.park(self, timeout_s=timeout_s))
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
+
+
+@stored("CountDownLatch")
+class CountDownLatch(ShippedPrimitive):
+    """A latch that opens when its count reaches zero, and stays open until a new count is set."""
+
+    def __init__(self, count: int) -> None:
+        self._count = _checked_count(count)
+        self._queue = WaitQueue()
+
+    def __repr__(self) -> str:
+        return f"<{self._shown_name()} count={self._count}>"
+
+    @method
+    def count_down(self, n: int = 1) -> int:
+        """Lower the count by ``n``, but not below zero, and return the new count."""
+        n = at_least_one(n)
+        current().effects.changing()
+        self._count = max(0, self._count - n)
+        while self._count == 0 and (waiter := self._queue.pop()) is not None:
+            self._queue.wake(waiter, True)
+        return self._count
+
+    @method
+    def try_set_count(self, count: int) -> bool:
+        """Set a new count if the present one is zero, and return True. Else change nothing, and return False.
+
+        Raises ValueError if ``count`` is below zero.
+        """
+        count = _checked_count(count)
+        if self._count > 0:
+            return False
+        current().effects.changing()
+        self._count = count
+        return True
+
+    @method
+    @blocking
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the count is zero. Return True, or False after ``timeout`` seconds."""
+        timeout_s = wait_timeout_s(timeout)
+        if self._count == 0 or timeout_s == 0:
+            return self._count == 0
+        return cast("bool", self._queue.park(self, timeout_s=timeout_s))
+
+    @attribute
+    def count(self) -> int:
+        """Return the count."""
+        return self._count
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
+
+
+def _checked_count(count: int) -> int:
+    count = whole_number(count, "count")
+    if count < 0:
+        raise ValueError("count must be >= 0")
+    return count
+
+
+@stored("Barrier")
+class Barrier(ShippedPrimitive):
+    """A reusable barrier for ``parties`` callers. ``timeout`` is the default of ``wait``, in seconds.
+
+    It has no ``action`` as in ``threading``. Instead, the caller that gets 0 from ``wait`` can run the action.
+    """
+
+    def __init__(self, parties: int, timeout: float | None = None) -> None:
+        parties = whole_number(parties, "parties")
+        if parties < 1:
+            raise ValueError("parties must be >= 1")
+        wait_timeout_s(timeout)  # Raise now rather than at the first wait.
+        self._parties = parties
+        self._timeout = timeout
+        self._broken = False
+        self._queue = WaitQueue()
+
+    def __repr__(self) -> str:
+        state = "broken" if self._broken else f"waiters={len(self._queue)}/{self._parties}"
+        return f"<{self._shown_name()} {state}>"
+
+    @method
+    @blocking
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until all parties have called. Return a different number to each, from 0 to ``parties`` - 1.
+
+        Raises ``threading.BrokenBarrierError`` if the barrier is broken, or is broken or reset meanwhile. A wait that
+        times out breaks it for all. A wait that is cancelled, or whose process ends, leaves the barrier intact, with
+        one waiter fewer. If all parties had called by then, the others have continued, and that wait's number is
+        unused.
+        """
+        timeout_s = wait_timeout_s(self._timeout if timeout is None else timeout)
+        if self._broken:
+            raise BrokenBarrierError
+        if len(self._queue) + 1 == self._parties:
+            index = 0
+            while (waiter := self._queue.pop()) is not None:
+                self._queue.wake(waiter, index)
+                index += 1
+            return self._parties - 1
+        if timeout_s == 0:
+            self.abort()
+            raise BrokenBarrierError
+        return cast("int", self._queue.park(self, timeout_s=timeout_s))
+
+    @method
+    def reset(self) -> None:
+        """Reset the barrier to its first state. Waiting calls raise BrokenBarrierError."""
+        self._fail_waiters()
+        self._broken = False
+
+    @method
+    def abort(self) -> None:
+        """Break the barrier for all waiting and future calls, until it is reset."""
+        self._fail_waiters()
+        self._broken = True
+
+    @attribute
+    def parties(self) -> int:
+        """Return how many callers the barrier is for."""
+        return self._parties
+
+    @attribute
+    def n_waiting(self) -> int:
+        """Return how many callers wait now."""
+        return len(self._queue)
+
+    @attribute
+    def broken(self) -> bool:
+        """Return whether the barrier is broken, and has to be reset."""
+        return self._broken
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
+
+    @override
+    def _timed_out(self, waiter: Waiter) -> Any:
+        """Break the barrier."""
+        self.abort()
+        return Raised(BrokenBarrierError())
+
+    def _fail_waiters(self) -> None:
+        current().effects.changing()
+        while (waiter := self._queue.pop()) is not None:
+            self._queue.wake(waiter, Raised(BrokenBarrierError()))

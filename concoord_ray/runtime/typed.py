@@ -1,0 +1,156 @@
+"""``Typed`` and ``@method``, with which mypy and pyright check handles. Both do nothing at run time.
+
+Python's types cannot derive a handle's methods from a class, and mypy ignores what a class decorator returns. So to
+type checkers a handle is an instance of the class itself, whose marked methods have ``remote`` and ``aio``.
+
+The shipped objects are typed in the same way, and executors load them. So this module cannot import ``api``. It has
+protocols for ``Method`` and ``ReplicatedClass`` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
+
+from typing_extensions import Self, Unpack
+
+from concoord_ray.protocol.tags import stored
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+
+P = ParamSpec("P")
+T = TypeVar("T")
+K_contra = TypeVar("K_contra", contravariant=True)
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Options(TypedDict, total=False):
+    """The options of ``@replicated(...)`` and ``.options(...)``.
+
+    Ray's other options are accepted if a replicated object does what they are for anyway, as with ``max_restarts``. The
+    rest raise ConfigurationError, which says what to write instead.
+    """
+
+    #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
+    #: exists until no process can reach it any more, as Ray's actors do.
+    name: str | None
+    #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
+    namespace: str | None
+    #: Use the object of that name if there is one, and leave it as it is. A warning says if it has another version of
+    #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
+    get_if_exists: bool
+    #: "detached" keeps even an object without a name until it is deleted.
+    lifetime: Literal["detached", "non_detached"] | None
+    #: The ensemble that has the object.
+    ensemble: str | None
+
+
+class Creator(Protocol[P, T_co]):
+    """The type of ``cls.options(...)``, which is a ``ReplicatedClass``."""
+
+    def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
+        """Create an object, and return its handle."""
+        ...
+
+    async def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
+        """Do the same as ``remote``, for asyncio."""
+        ...
+
+    def options(self, **options: Unpack[Options]) -> Creator[P, T_co]:
+        """Return the same class with other options."""
+        ...
+
+
+@stored("Typed")
+class Typed:
+    """A base class that tells type checkers what ``@replicated`` adds. Annotate handles with the class itself."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        @classmethod
+        def remote(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+            """Create an object, and return its handle."""
+            ...
+
+        @classmethod
+        async def aio(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+            """Do the same as ``remote``, for asyncio."""
+            ...
+
+        @classmethod
+        def options(cls: Callable[P, T], /, **options: Unpack[Options]) -> Creator[P, T]:
+            """Return the class with other ``Options``, such as a name."""
+            ...
+
+        @classmethod
+        def __wrapped__(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+
+class _AnyMethod(Protocol):
+    """The members of a ``Method`` that do not depend on its signature."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self: ...
+
+    def options(self, *, timeout: float | None = None, **of_ray: Any) -> Self:
+        """Return this method with a limit, in seconds, on the time to the reply."""
+        ...
+
+
+class TypedMethod(_AnyMethod, Protocol[P, T]):
+    """The type of a method with ``@method``. On a handle it is a ``Method``."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Make the call, and wait for the result."""
+        ...
+
+    def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+        """Make the call, and await the result."""
+        ...
+
+    @overload
+    def remote(self, *args: P.args, **kwargs: P.kwargs) -> ObjectRef[T]: ...
+
+    @overload
+    def remote(self, ref: ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ObjectRef[T]: ...
+
+    @overload
+    def remote(self, first: Any, ref: ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ObjectRef[T]: ...
+
+
+@overload
+def method(function: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> TypedMethod[P, T]: ...
+
+
+@overload
+def method(function: Callable[Concatenate[Any, P], T]) -> TypedMethod[P, T]: ...
+
+
+def method(function: Callable[..., Any]) -> Any:
+    """Tell type checkers that a method has ``remote``, ``aio`` and ``options``. Put it above other decorators."""
+    return function
+
+
+class MethodWithDefault(_AnyMethod, Protocol[K_contra, T]):
+    """The type of a method like ``dict.get``, whose result is not None if it is given a default."""
+
+    @overload
+    def __call__(self, key: K_contra, default: None = None) -> T | None: ...
+
+    @overload
+    def __call__(self, key: K_contra, default: T) -> T: ...
+
+    def aio(self, key: K_contra, default: T | None = None) -> Coroutine[Any, Any, T | None]:
+        """Make the call, and await the result."""
+        ...
+
+    def remote(self, key: K_contra | ObjectRef[Any], default: T | ObjectRef[T] | None = None) -> ObjectRef[T | None]:
+        """Make the call, and return a reference to the result."""
+        ...
+
+
+def method_with_default(function: Callable[[Any, K_contra, T | None], T | None]) -> MethodWithDefault[K_contra, T]:
+    """Do the same as ``method`` for a method like ``dict.get``. Overloads cannot pass through ``method``."""
+    return function  # type: ignore[return-value]

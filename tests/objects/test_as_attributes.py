@@ -1,0 +1,121 @@
+"""Primitives as attributes of users' classes: the signatures of ``threading``, and ConCoord's ``_concoord_command``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from concoord_ray.threadingobject import (
+    DBarrier,
+    DCondition,
+    DCountDownLatch,
+    DEvent,
+    DLock,
+    DMultiLock,
+    DQueue,
+    DSemaphore,
+)
+from tests.objects.calls import Story
+
+
+class Parts:
+    """Runs a function of itself and of ``_concoord_command`` as a method."""
+
+    def __init__(self) -> None:
+        self.semaphore, self.latch, self.event = DSemaphore(0), DCountDownLatch(5), DEvent()
+        self.lock, self.queue, self.barrier = DLock(), DQueue(), DBarrier(2)
+        self.condition, self.both = DCondition(self.lock), DMultiLock([self.lock, DLock()])
+
+    def run(self, function: Callable[[Any, Any], Any], _concoord_command: Any) -> Any:
+        return function(self, _concoord_command)
+
+    def wait(self) -> bool:
+        """It has neither ``_concoord_command`` nor ``@blocking``."""
+        return self.event.wait(1.0)
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        lambda it, _: it.semaphore.release(3),
+        lambda it, command: it.semaphore.release(command, 3),
+        lambda it, command: it.semaphore.release(command, n=3),
+        lambda it, command: it.semaphore.release(3, _concoord_command=command),
+    ],
+    ids=["threading", "command first", "n by keyword", "command by keyword"],
+)
+def test_a_release_of_three_adds_three_permits(release: Callable[[Any, Any], Any]) -> None:
+    story = Story(Parts)
+    story.call("a", "run", release)
+    assert story.call("a", "run", lambda it, _: repr(it.semaphore)) == "<DSemaphore count=3>"
+
+
+def test_counting_down_by_three_lowers_the_count_by_three() -> None:
+    assert Story(Parts).call("a", "run", lambda it, _: (it.latch.count_down(3), it.latch.count)) == (2, 2)
+
+
+def test_a_wait_with_a_positional_timeout_returns_false_after_it() -> None:
+    story = Story(Parts)
+    story.waits("a", "wait")
+    assert [story.passes(0.9), story.passes(0.2)] == [{}, {"a": False}]
+
+
+def test_the_command_may_follow_other_arguments() -> None:
+    story = Story(Parts)
+    story.call("a", "run", lambda it, command: it.queue.put("job", command))
+    assert story.call("a", "run", lambda it, command: (len(it.queue), it.queue.get(command))) == (1, "job")
+
+
+def test_several_locks_take_the_command_too() -> None:
+    story = Story(Parts)
+    assert story.call("a", "run", lambda it, command: it.lock.acquire(command)) is True
+    assert story.call("b", "run", lambda it, command: it.both.acquire(command, False)) is False
+    story.waits("b", "run", lambda it, command: it.both.acquire(command))
+
+
+@pytest.mark.parametrize(
+    "take",
+    [lambda it, _: it.lock.acquire(None), lambda it, _: it.semaphore.acquire(None), lambda it, _: it.queue.get(None)],
+    ids=["lock", "semaphore", "queue"],
+)
+def test_a_command_that_is_none_does_not_make_a_call_non_blocking(take: Callable[[Any, Any], Any]) -> None:
+    assert "leave it out" in str(Story(Parts).fails("a", "run", take))
+
+
+def test_a_condition_waits_with_a_lock_that_was_acquired_directly() -> None:
+    story = Story(Parts)
+    story.call("a", "run", lambda it, _: it.lock.acquire())
+    story.waits("a", "run", lambda it, _: it.condition.wait(1.0))
+    story.call("b", "run", lambda it, _: it.lock.acquire())
+    assert story.passes(2) == {}
+    assert story.wakes("b", "run", lambda it, _: it.lock.release()) == {"a": False}
+
+
+def test_a_barrier_has_the_attributes_of_threadings() -> None:
+    seen = Story(Parts).call("a", "run", lambda it, _: (it.barrier.parties, it.barrier.n_waiting, it.barrier.broken))
+    assert seen == (2, 0, False)
+
+
+class LoggedLock(DLock):
+    """A subclass in ConCoord's style."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.queue: list[int] = []
+
+    def acquire(self, _concoord_command: Any) -> bool:  # type: ignore[override]
+        self.queue.append(_concoord_command.seq)
+        return super().acquire(_concoord_command)
+
+    def describe(self) -> str:
+        return f"{self!r} after {len(self.queue)}"
+
+
+def test_a_subclass_gets_the_command_and_shows_its_own_name() -> None:
+    story = Story(LoggedLock)
+    assert story.call("a", "acquire") is True
+    story.waits("b", "acquire")
+    assert story.wakes("a", "release") == {"b": True}
+    assert story.call("a", "describe") == "<LoggedLock locked> after 2"
