@@ -29,12 +29,13 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable
 from concoord_ray.runtime.introspection import said
 
-#: A job ends after the slot that passes this time, so that its replies leave and no crash makes it run again.
+#: A job ends early, after a whole slot, once it has taken this long. Its replies can then be sent, and a crash in a
+#: later slot does not hold them up.
 _JOB_S = 0.25
 
 
 class RequestHandler:
-    """Handles all requests but ``Fork``, on one executor. The simulator runs it without a process."""
+    """Handles every request except ``Fork``, on one state machine. The simulator runs it without a process."""
 
     def __init__(self, ensemble: str, config: Config, generation: int) -> None:
         self.machine = StateMachine(ensemble, config, generation=generation)
@@ -51,7 +52,7 @@ class RequestHandler:
                 respond(self._restore(request))
             elif type(request) is Save:
                 self._save(request, respond)
-        except BaseException as error:  # User code may raise anything, also where no call can take it as its result.
+        except BaseException as error:  # User code may raise anything, even where there is no caller to send it to.
             respond(RequestFailed(_fault_of(error)))
 
     def _execute(self, job: Execute) -> Executed:
@@ -97,7 +98,7 @@ class RequestHandler:
 
 
 def _fault_of(error: BaseException) -> Verdict:
-    """Return where an exception has stopped the executor, and who is to blame."""
+    """Return the fault for an exception that has stopped the executor. It names the object to blame, if any."""
     if type(error) is CannotExecute:
         return error.fault
     if type(error) is SnapshotFailed:

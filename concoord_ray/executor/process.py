@@ -38,7 +38,7 @@ from concoord_ray.protocol.marker import MARKER, SIZE_BYTES
 
 #: Snapshots have a lower priority than calls.
 _NICENESS = 5
-#: The longest time between the closing of two descriptors of a dying replica.
+#: A dying replica's descriptors close one by one. Standard input closes at most this long after the socket.
 _DYING_S = 1.0
 
 
@@ -46,12 +46,12 @@ _decode = msgspec.msgpack.Decoder(ExecutorRequest).decode
 
 
 class _ReplicaLink:
-    """The blocking connection to the replica, and the file in which this process leaves its marker and last words."""
+    """The blocking connection to the replica, and the file for this process's marker and crash report."""
 
     def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
         self._socket = socket.socket(fileno=socket_descriptor)
         self._socket.setblocking(True)
-        self._socket.set_inheritable(False)  # Else a program that user code starts would hide this process's death.
+        self._socket.set_inheritable(False)  # Or a program that user code starts would keep it open after a crash.
         self._file = marker_descriptor
         self._parser = FrameParser()
         #: Requests that have arrived and were not handled yet, still encoded.
@@ -79,12 +79,12 @@ class _ReplicaLink:
         self._socket.sendall(frames(encode_message(response)))
 
     def leave(self) -> None:
-        """Let go of the socket and the marker, in a child process: they are its parent's."""
+        """Give up the socket and the marker in a newly forked process, since they belong to its parent."""
         self._socket.close()
         MARKER.memory = bytearray(SIZE_BYTES)
 
     def fork(self) -> _ReplicaLink:
-        """Handle ``Fork``. Returns the connection of the process that it returns in."""
+        """Handle ``Fork``. Returns this connection in the parent, and a new one in the child."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
         try:
             pid = os.fork()
@@ -122,8 +122,9 @@ def _note_collection(phase: str, _: Any) -> None:
 def main(socket_descriptor: int, marker_descriptor: int) -> None:
     """Serve the replica until it closes the connection. Standard input has the arguments of ``RequestHandler``.
 
-    Standard input then stays open for as long as the replica lives. The first process to see it close kills all the
-    replica's executor processes, which are one process group: another one may be in a method that never ends.
+    Standard input then stays open for as long as the replica lives. The first process to see it close kills all of
+    the replica's executor processes, which form one process group. One of them may be stuck in a method, and would
+    never notice by itself.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.

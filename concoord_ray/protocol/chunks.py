@@ -5,17 +5,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-#: The most bytes copied at once: a tenth of a millisecond.
+#: The most bytes copied at once. Copying them takes a tenth of a millisecond.
 _BLOCK_BYTES = 1 << 20
 
 
 class ChunkedBytes:
-    """A long string of bytes, kept in pieces. It is a file to append to; ``reader`` returns files to read from it.
+    """A long string of bytes, kept in pieces. It acts as a file to append to; ``reader`` returns one to read from.
 
     Large values are not copied: a pickler passes ``bytes`` of 64 KiB or more through as they are. So the snapshot of a
     hundred values of a megabyte refers to those very values, and takes no memory of its own.
 
-    A piece never changes once it was added. What is not ``bytes`` could be changed by its owner, so it is copied.
+    A piece never changes once it was added. Buffers other than ``bytes`` could be changed later, so they are copied.
     """
 
     __slots__ = ("_begins", "_size", "pieces")
@@ -45,7 +45,7 @@ class ChunkedBytes:
     __hash__ = None  # type: ignore[assignment]  # Mutable.
 
     def write(self, data: bytes | bytearray | memoryview) -> int:
-        """Append; see ``pickle.Pickler``."""
+        """Append bytes, and return their number, as ``pickle.Pickler`` expects of a file."""
         if type(data) is bytes:
             self._append(data)
             return len(data)
@@ -59,7 +59,7 @@ class ChunkedBytes:
         return b"".join(self._parts(begin, size))
 
     def section(self, begin: int, size: int) -> ChunkedBytes:
-        """Return what ``cut`` does, without joining the pieces."""
+        """Return the same bytes as ``cut``, without joining the pieces."""
         return ChunkedBytes(self._parts(begin, size))
 
     def reader(self, begin: int = 0) -> ChunkedReader:
@@ -74,14 +74,14 @@ class ChunkedBytes:
 
     def _parts(self, begin: int, size: int) -> Iterator[bytes]:
         """Yield the parts of a section; a piece that lies in it completely is not copied."""
-        place = bisect_right(self._begins, begin) - 1
+        index = bisect_right(self._begins, begin) - 1
         while size > 0 and begin < self._size:
-            piece, first = self.pieces[place], begin - self._begins[place]
+            piece, first = self.pieces[index], begin - self._begins[index]
             part = piece[first : first + size]
             yield part
             begin += len(part)
             size -= len(part)
-            place += 1
+            index += 1
 
 
 class ChunkedReader:

@@ -1,10 +1,11 @@
-"""The records of the log, and the messages between clients and replicas.
+"""The records of the log: batches, their entries, the commands in these, and verdicts.
 
 A client's request is an ``Entry``: one command of one session, numbered by the client. The leader stamps the waiting
 entries as one ``Batch``, the value of one slot. ``Entry.command`` stays bytes until the executor decodes it.
 
-Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time (leases, deadlines), which
-advances from the last applied stamp at the leader's monotonic rate; ``wall_ns`` is for ``concoord.now()`` alone.
+Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
+It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only for
+``concoord.now()``.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import msgspec
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.tags import stored
 
-#: ``Verdict.entry`` before the first entry of a slot, while timers fire; and after the last one.
+#: Values of ``Verdict.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``Verdict.slot`` of a fault in a read or a snapshot, until the leader proposes it.
 OUTSIDE_LOG = -1
@@ -62,7 +63,7 @@ class FaultKind(IntEnum):
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
-    """A fault of user code. Once it is in the log, its objects are quarantined from before ``entry`` of ``slot`` on.
+    """A fault of user code. In the log, it quarantines its objects from just before ``entry`` of ``slot`` on.
 
     That slot may be earlier than the one that carries the verdict (Rule R21).
     """
@@ -74,13 +75,13 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="t
     slot: int = OUTSIDE_LOG
     entry: int = BEFORE_ENTRIES
     kind: FaultKind = FaultKind.OTHER
-    #: Whether the replica lacks code or data, which another replica, or this one before a restart, may have had.
+    #: Whether the fault is missing code or data. Another replica may have them, as may this one before a restart.
     is_missing_code: bool = False
     #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
     answered_below: int = 0
-    #: Whether that is likely, so that they are kept, and executed when the objects are resumed (Rule R22).
+    #: Whether those calls were probably answered. They are then stored, and run when the objects resume (Rule R22).
     keeps_calls: bool = False
-    #: If the replicas have diverged: the one whose state all others take over.
+    #: After a divergence, the replica whose state all others restore. Otherwise None.
     source: Member | None = None
 
     def __str__(self) -> str:
@@ -89,7 +90,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="t
 
 
 class Quarantine(msgspec.Struct, frozen=True):
-    """A quarantined object. ``method`` and ``cause`` may be those of another one, with which it shares state."""
+    """A quarantined object. ``method`` and ``cause`` may be those of another object in its group."""
 
     object_id: int
     name: str | None
@@ -116,8 +117,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The leader had executed every slot below this one.
     applied_below: int = 0
     verdicts: tuple[Verdict, ...] = ()
-    #: What a replay must find again (Rule R24): the last fencing token before ``applied_below``; and (slot, object) of
-    #: each call that raised in the last ``checked_slots`` before it.
+    #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token before
+    #: ``applied_below``. ``raised`` has (slot, object) of each call that raised in the ``checked_slots`` before it.
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
@@ -176,9 +177,10 @@ NO_SLOT_AFTER = 2**62
 
 
 class ExpireSession(_Command, frozen=True, array_like=True, tag=3):
-    """End ``session``, which was silent for the length of its lease. Void if it logged anything after ``seen_slot``.
+    """End ``session``, which was silent for the length of its lease.
 
-    Also proposed by a gateway that saw the process die, with ``NO_SLOT_AFTER``. Replied to only if the entry has a seq.
+    The command has no effect if the session logged anything after ``seen_slot``. A gateway that saw the process die
+    proposes it with ``NO_SLOT_AFTER``. It gets a reply only if the entry has a seq.
     """
 
     session: int
@@ -241,7 +243,7 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     owner: str
     #: "module.Class": an existing object of this name must be of that class. Empty allows any.
     origin: str = ""
-    #: See ``ObjectInfo.given``.
+    #: Becomes ``ObjectInfo.given``.
     given: dict[str, str] = {}
     about: About = About()
 
@@ -259,11 +261,12 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     about: About
     #: The pickled function that adapts the object, empty if there is none.
     migrate: bytes = b""
-    #: New versions of classes whose instances the object stores: pickled, by id.
+    #: New versions of the classes whose instances the object stores, pickled, by class id.
     classes: dict[bytes, bytes] = {}
-    #: Whether to do it even if the object has, or has had, these versions.
+    #: Whether to upgrade even if the object has, or has had, these versions.
     force: bool = False
-    #: As ``classes``, but chosen by the caller's process: these alone do not make a new version.
+    #: Like ``classes``, but found by the caller's process instead of named by the user. A change in these classes alone
+    #: does not count as a new version of the object.
     spares: dict[bytes, bytes] = {}
 
 
@@ -277,7 +280,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
-    ``values`` are the encoded values for ``codec.Placeholder`` arguments, which were ObjectRefs in the caller.
+    ``values`` are the encoded values for ``Placeholder`` arguments, which were ObjectRefs in the caller.
     """
 
     object_id: int
@@ -292,7 +295,7 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
 
     seq: int
     #: The caller's own ``timeout`` expired: the call ends with CallTimeout, not CallCancelled. The caller still waits
-    #: for either outcome, so an earlier grant stands: its reply may have arrived already.
+    #: for the outcome, and may have received a grant already. So an earlier grant is not given back.
     timed_out: bool = False
 
 
@@ -305,14 +308,14 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
 
     name: str
     object_id: int = 0
-    #: Return instead "module:Class" of the classes that its group was given in arguments.
+    #: Whether to return instead the classes that the object's group has received in arguments, as "module:Class".
     stored_classes: bool = False
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     """Read: return every named object."""
 
-    #: Return the others too.
+    #: Whether to return the objects without a name too.
     unnamed: bool = False
 
 
@@ -346,10 +349,10 @@ class Construct(_Command, frozen=True, array_like=True, tag=13):
 
 
 class ListUses(_Command, frozen=True, array_like=True, tag=14):
-    """Read: return who holds and who waits for what, as encoded ``inspection.Uses``.
+    """Read: return who holds and who waits for what, as encoded ``reports.Uses``.
 
-    With ``session`` it is ``SessionUses``, of that one. ``limit`` bounds the objects, and the holders and waiters of
-    each.
+    With a ``session``, the result is that session's ``SessionUses``. ``limit`` bounds the number of objects listed, and
+    of the holders and waiters of each.
     """
 
     limit: int
@@ -357,7 +360,7 @@ class ListUses(_Command, frozen=True, array_like=True, tag=14):
 
 
 class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
-    """Read: return an encoded ``inspection.ObjectReport`` with ``limit`` holders and waiters at most."""
+    """Read: return an encoded ``reports.ObjectReport`` with ``limit`` holders and waiters at most."""
 
     name: str
     limit: int
@@ -371,7 +374,7 @@ class EndSession(_Command, frozen=True, array_like=True, tag=16):
 
 
 class HandleRef(NamedTuple):
-    """One process's hold on a nameless object, numbered: each handle that reaches the process has its own."""
+    """One process's reference to a nameless object. Each handle that reaches the process has a number of its own."""
 
     object_id: int
     #: 0 for the process that created the object.
@@ -379,17 +382,17 @@ class HandleRef(NamedTuple):
 
 
 class Keeping(IntEnum):
-    """Changes of a process's holds on nameless objects."""
+    """The ways in which a process's references to nameless objects can change."""
 
-    #: Hold them: the process has handles.
+    #: Add the references: the process has handles.
     KEEPS = 0
-    #: Hold them, while handles are on their way to other processes.
+    #: Add the references, and note that handles are on their way to other processes.
     GIVES = 1
-    #: Release them: the process has no handles any more.
+    #: Remove the references: the process has no handles any more.
     LETS_GO = 2
     #: Keep the objects until they are deleted explicitly.
     FOR_GOOD = 3
-    #: Take over the holds of the process's last session.
+    #: Take over the references of the process's last session.
     GOES_ON = 4
 
 
@@ -398,9 +401,11 @@ OWN = 0
 
 
 class Keep(_Command, frozen=True, array_like=True, tag=17):
-    """Change the holds of ``session``'s process: those in ``holds``, or all if it is empty. A retry is harmless.
+    """Change the references of ``session``'s process to nameless objects, which are deleted when nothing refers to
+    them.
 
-    See ``sessions.Keepers``.
+    It changes the references in ``holds``, or all if that is empty. A retry is harmless. ``store.sessions`` has the
+    rules.
     """
 
     session: int
@@ -422,7 +427,7 @@ class Resume(_Command, frozen=True, array_like=True, tag=19):
 
 
 class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
-    """Drop the calls that are kept for a quarantined object and its group. The result is their number."""
+    """Drop the answered calls that a quarantined object has yet to replay (Rule R22). The result is their number."""
 
     object_id: int
 
@@ -460,7 +465,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     class_name: str
     methods: dict[str, int]
-    #: Constructor arguments as text, of those that can be compared as text.
+    #: The constructor's arguments as text, by name. Arguments that cannot be compared as text are left out.
     given: dict[str, str] = {}
     about: About = About()
     #: 1 at first, and one more with each upgrade.
@@ -480,7 +485,7 @@ class Outcome(IntEnum):
     REFUSED = 2
 
 
-#: For the path of every call: up to Python 3.11, looking up a member of an enum takes as long as three calls.
+#: Shortcuts for the path of every call. Up to Python 3.11, looking up an enum's member takes as long as three calls.
 PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
 
 
@@ -507,7 +512,7 @@ class CancelResult(IntEnum):
 # Encoding: MessagePack by msgspec, with one decoder per family, made once.
 
 
-#: Types whose values survive MessagePack unchanged, but for a few extreme values.
+#: Types whose values survive MessagePack unchanged, except for a few extreme values.
 PLAIN_TYPES = frozenset({int, float, bool, str, bytes, type(None)})
 
 encode_message = msgspec.msgpack.Encoder().encode
@@ -525,7 +530,7 @@ def decode_batch(value: bytes) -> Batch:
 
 
 def decode_outline(value: bytes) -> Batch:
-    """Decode a slot's value but for its entries."""
+    """Decode a slot's value, but leave its entries encoded."""
     return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)
 
 

@@ -21,12 +21,12 @@ class _JobMessage(msgspec.Struct, array_like=True, gc=False):
 
 
 class Execute(_JobMessage, tag=1):
-    """Execute the next slots, with the verdicts on them, and then reads. The response is ``Executed``."""
+    """Execute the next slots, given the verdicts about them, and then the reads. The response is ``Executed``."""
 
     values: list[bytes]
     verdicts: list[Verdict]
     reads: list[Reading]
-    #: Never collect the cycles that exist after this job, because a finalizer among them has crashed or hung.
+    #: Whether never to collect the garbage that exists after this job, because a finalizer in it has crashed or hung.
     keeps_garbage: bool = False
 
 
@@ -51,19 +51,19 @@ class Forked(_JobMessage, tag=4):
 
 
 class Piece(_JobMessage, tag=5):
-    """The next part of a snapshot, before ``Restore`` or ``Saved``."""
+    """The next part of a snapshot. The last part is followed by ``Restore`` or ``Saved``."""
 
     data: bytes
 
 
 class Restore(_JobMessage, tag=6):
-    """Restore the pieces sent so far, but for the objects in ``skip``. The response is ``Executed``."""
+    """Restore the pieces sent so far, without loading the objects in ``skip``. The response is ``Executed``."""
 
     skip: list[int]
 
 
 class Save(_JobMessage, tag=7):
-    """Take a snapshot, without the data of those ``unsavable`` objects that are quarantined."""
+    """Take a snapshot. Leave out the data of each object that is both ``unsavable`` and quarantined."""
 
     unsavable: list[int]
 
@@ -78,7 +78,7 @@ class Saved(_JobMessage, tag=8):
 class RequestFailed(_JobMessage, tag=9):
     """The response to a request that raised. The process's state is undefined from now on."""
 
-    #: Without ``objects`` if no user code is to blame.
+    #: Its ``objects`` are empty if no user code is to blame.
     fault: Verdict
 
 

@@ -1,4 +1,7 @@
-"""The marker: which user code an executor runs, in memory that its replica can read after a crash or in a hang."""
+"""The marker: a record of which user code an executor is running.
+
+It lies in memory that the replica shares, so the replica can read it while the executor hangs and after it has crashed.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ _CAUSE_CHARACTERS = 1000
 
 
 class Position(NamedTuple):
-    """One run of user code."""
+    """The content of the marker: one execution of a method, or of other user code."""
 
-    #: Grows with each run, so that a hang can be told from many short runs.
+    #: Grows with each mark, so that one method that hangs can be told from many that are short.
     step: int
     slot: int
     #: The index of the entry in its slot, or of the read in its job.
@@ -28,11 +31,11 @@ class Position(NamedTuple):
     object_id: int
     method: str
     kind: FaultKind
-    #: Whether the garbage collector has interrupted it.
+    #: Whether the garbage collector has interrupted that code.
     is_collecting: bool
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> Verdict:
-        """Return a verdict that blames this run."""
+        """Return a verdict that blames this code."""
         cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
         return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, self.kind, is_missing_code)
 

@@ -20,7 +20,7 @@ class Request(_ServiceMessage, frozen=True, array_like=True, tag=20):
 
 
 class Read(_ServiceMessage, frozen=True, array_like=True, tag=21):
-    """Client to leader: answer from linearizable state, without the log. (session, seq) only names the answer."""
+    """Client to leader: answer from linearizable state, without the log. (session, seq) only labels the answer."""
 
     entry: Entry
 
@@ -52,9 +52,10 @@ class Reply(_ServiceMessage, frozen=True, array_like=True, tag=23):
 
 
 class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
-    """Replica to client: this replica does not lead; ``leader`` is the index of the one that may. Sent on changes too.
+    """Replica to client: this replica does not lead; ``leader`` is the index of the one that may.
 
-    ``has_quorum`` is False when this replica reaches no majority of acceptors.
+    A replica sends it in answer to a request, and whenever its content changes. ``has_quorum`` is False when this
+    replica reaches no majority of acceptors.
     """
 
     leader: int | None

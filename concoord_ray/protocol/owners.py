@@ -16,7 +16,10 @@ IN_TASK = "@"
 
 @stored("Scope")
 class Scope(NamedTuple):
-    """A part of a session whose holdings are released together: a Ray task, or (``task`` empty) the rest."""
+    """The owners whose locks and permits are released together.
+
+    These are the owners in one Ray task of a session or, if ``task`` is empty, all that are outside of any task.
+    """
 
     session: int
     task: str
@@ -28,7 +31,7 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
 
     session: int
     name: str
-    #: The caller's chosen name for ``inspect()``. It does not tell owners apart.
+    #: The name that the caller has chosen for ``inspect()``. Comparisons of owners ignore it.
     label: str | None = None
 
     def __eq__(self, other: object) -> bool:

@@ -9,7 +9,7 @@ import msgspec
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.tags import stored
 
-#: Limits of an object's measured snapshot size (bytes) and of its shown repr (characters).
+#: An object's size in a snapshot is measured only up to this.
 MOST_BYTES = 1 << 20
 
 
@@ -61,16 +61,16 @@ class Inspection:
 
 @dataclass(frozen=True, slots=True)
 class ObjectUse:
-    """Holders of one object and calls that wait in it: how many there are, and the first of them."""
+    """The holders of one object and the calls that wait in it. Both are counted, and the first of each are listed."""
 
     object_id: int
     #: None if the object is nameless.
     name: str | None
-    #: Empty if the object is deleted, but what it contained is still held or used.
+    #: Empty if the object is deleted, while a primitive that it contained is still held or waited for.
     class_name: str
     n_holders: int = 0
     n_waiting: int = 0
-    #: The longest first.
+    #: Sorted by how long they have held, the longest first.
     holders: tuple[Holder, ...] = ()
     #: In the order in which they will be served.
     waiting: tuple[Waiting, ...] = ()
@@ -114,7 +114,7 @@ class ObjectReport:
     #: Size in a snapshot, None if that is more than ``MOST_BYTES``, or if there is a fault.
     size_bytes: int | None
     use: ObjectUse
-    #: Reason why it cannot be in a snapshot, as far as can be seen here; else empty.
+    #: The reason why the object cannot be in a snapshot, if measuring its size has shown one. Otherwise empty.
     fault: str = ""
 
     @property

@@ -1,4 +1,4 @@
-"""What an executor reports to its replica after it has executed slots: replies, deadlines, expiries and digests."""
+"""The results that an executor reports to its replica after executing slots: replies, deadlines, and digests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from concoord_ray.protocol.messages import Reply
 
 
 class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
-    """A digest of all replies of one object's method, in order. The names are empty for those beyond the limit."""
+    """A digest of all replies of one object's method, in order.
+
+    The number of digests is limited. All methods beyond the limit share one digest, whose names are empty.
+    """
 
     class_name: str
     method: str
@@ -79,24 +82,24 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: Sessions opened or given a new lease, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
-    #: For monitoring: the number of parked calls, how long each wait and hold took that has ended, and the expiries.
+    #: For monitoring: the number of parked calls, the durations of waits and holds that have ended, and the expiries.
     waiters: int = 0
     waited_s: list[float] = []
     held_s: list[float] = []
     expired: list[Expiry] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
-    #: The verdicts that these slots carry, and whether one came after calls had run that it skips.
+    #: The verdicts that these slots carry, and whether this replica had already executed calls that one of them skips.
     verdicts: tuple[Verdict, ...] = ()
     is_late: bool = False
-    #: The commands that raised, each as the fault that it is if it did not raise on the leader (Rule R24).
+    #: One verdict for each command that raised. It applies only if the command did not raise on the leader (Rule R24).
     raised: list[Verdict] = []
     last_token: int = 0
     #: Whether any object is of a user's class.
     has_user_code: bool = False
     #: All quarantined objects; None if they have not changed.
     quarantined: tuple[Quarantine, ...] | None = None
-    #: Whether the next deadline is an alarm's, which should not wait for a tick as timeouts do.
+    #: Whether the next deadline is an alarm's. An alarm must ring on time, while a timeout may wait for the next tick.
     is_alarm_next: bool = False
 
 

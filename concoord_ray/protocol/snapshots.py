@@ -16,9 +16,9 @@ from concoord_ray.protocol.commands import encode_message
 
 
 class SnapshotFailed(ConcoordError):
-    """The state holds something that cannot be in a snapshot. Nothing is lost, but the log must be kept.
+    """The state contains a value that cannot be pickled. Nothing is lost, but the log cannot be shortened.
 
-    ``object_id`` is None if the object that holds it was not found.
+    ``object_id`` is the object that contains the value, or None if that was not found.
     """
 
     def __init__(self, text: str, object_id: int | None = None, class_name: str = "", path: str = "") -> None:

@@ -22,7 +22,7 @@ from concoord_ray.protocol.jobs import READ_BYTES, ExecutorRequest, ExecutorResp
 from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
 from concoord_ray.roles.directory import Boot
 
-#: The process finds this package, and the libraries of user code, where the replica finds them.
+#: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
     "import os, sys; os.setpgid(0, 0); sys.path[:] = sys.argv[3:]; "
     "from concoord_ray.executor.process import main; main(int(sys.argv[1]), int(sys.argv[2]))"
@@ -33,15 +33,15 @@ _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM
 _CRASH = re.compile(r'Fatal Python error: (.*)\n(?s:.*?)File "(.*)", line (\d+)')
 _decode = msgspec.msgpack.Decoder(ExecutorResponse).decode
 
-#: Gets each response of a process, and None when it has died.
+#: A function that is called with each response of a process, and with None when the process has died.
 Receiver = Callable[["ExecutorLink", "ExecutorResponse | None"], None]
 
 
 class ExecutorLink:
-    """The replica's end of one executor process, which begins by ``spawn`` or as the result of another's ``fork``."""
+    """The replica's connection to one executor process, which is started by ``spawn``, or by another's ``fork``."""
 
     def __init__(self, receiver: Receiver) -> None:
-        #: 0 until ``Forked`` has told it.
+        #: For a forked process, 0 until the response ``Forked`` has arrived.
         self.pid = 0
         self._receiver = receiver
         self._loop = asyncio.get_running_loop()
@@ -98,14 +98,14 @@ class ExecutorLink:
         return position_in(os.pread(self._file, SIZE_BYTES, 0))
 
     def cause_of_death(self) -> str:
-        """Say how user code has ended the process."""
+        """Return how user code has ended the process, for ``Verdict.cause``."""
         found = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
         if found is None:
             return "ended its process (it exited, was killed, or ran out of memory)"
         return f"crashed its process ({found[1]} at {found[2]}:{found[3]})"
 
     def kill(self) -> None:
-        """End the process; the receiver hears no more of it. Safe to repeat."""
+        """End the process. The receiver is not called for it again. Safe to repeat."""
         if self.is_open:
             self.is_open = False
             if self.pid:
@@ -151,7 +151,7 @@ class ExecutorLink:
 
 
 def _marker_file() -> int:
-    """Return a nameless file with room for a marker, positioned after it."""
+    """Return a nameless file with room for a marker. A crash report is appended behind that."""
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create("concoord-marker")
     else:

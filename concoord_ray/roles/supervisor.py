@@ -2,8 +2,8 @@
 
 Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory until that changes.
 The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
-replays that log, up to the slot at fault. There it waits, for a verdict in the log or for another replica's snapshot.
-A rollback so needs no snapshot, no disk and no other replica.
+replays that log, up to the slot at fault. There it waits for a verdict in the log, or for another replica's snapshot.
+So the rollback itself needs no snapshot, no disk and no other replica.
 
 Snapshots are taken by a further copy, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
 """
@@ -43,27 +43,27 @@ from concoord_ray.serving.transfer import Snapshot
 
 logger = logging.getLogger(__name__)
 
-#: The standby is renewed at this age, which bounds the time of a replay; or when the log kept for it has this size.
+#: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.
 _STANDBY_AGE_S = 1.0
 _STANDBY_LOG_BYTES = 32 << 20
 #: The limits of one job.
 _JOB_SLOTS = 512
 _JOB_BYTES = 4 << 20
-#: Execution time of a call before the status names it.
+#: The status shows a method once it has been running for this long.
 _EXECUTING_REPORT_S = 1.0
-#: The most time that one tick counts for: if the whole machine stood still, the method did too.
+#: At most this much time is added to a method's running time for one tick. If the whole node paused, so did the method.
 _LONGEST_TICK_S = 0.5
-#: The least timeout outside of user code, which a thread of it may still block.
+#: The least timeout while no user code is marked. A thread that user code has started may block the process even then.
 _OWN_TIMEOUT_S = 30.0
 #: The replica gives up after so many deaths in one slot that no user code is to blame for.
 _UNEXPLAINED_DEATHS = 8
 
-#: Gets a snapshot, or why there is none, with the fault if user code has crashed or hung.
+#: A function that is called with a snapshot or an error, and with the fault if user code has crashed or hung.
 Taken = Callable[["Snapshot | SnapshotFailed", "Verdict | None"], None]
 
 
 class _Watchdog:
-    """Times the user code of a process, and tells which deaths it is to blame for."""
+    """Times the user code in one process, and decides whether that code is to blame for the process's death."""
 
     def __init__(self, timeout_s: float) -> None:
         self.position: Position | None = None
@@ -71,7 +71,7 @@ class _Watchdog:
         self._timeout_s = timeout_s
         self._last_death: tuple[int, int] | None = None
         self._is_hung = False
-        #: Whether the garbage collector was running at each look.
+        #: Whether the garbage collector has been running for the second half of the timeout, so that it is what hangs.
         self._was_collecting = False
 
     def is_hung(self, process: ExecutorLink, passed_s: float) -> bool:
@@ -90,8 +90,9 @@ class _Watchdog:
     def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
         """Return the fault of a process that has died or hangs; None if its work should be tried again.
 
-        One death proves nothing, since a busy process that somebody kills is always running something. Nor does one in
-        the garbage collector, if that ``may_collect`` by itself: garbage may be any object's.
+        A single death proves nothing, since a busy process that somebody kills is always running some method. A death
+        in the garbage collector proves nothing either, if the collector may start by itself (``may_collect``): the
+        garbage may belong to any object.
         """
         at, is_hung = process.position(), self._is_hung
         self.reset()
@@ -103,7 +104,7 @@ class _Watchdog:
         return at.fault(process.cause_of_death()) if is_repeated else None
 
     def forgive(self) -> None:
-        """Forget the last death, since its work has succeeded."""
+        """Forget the last death, since the work that it interrupted has now succeeded."""
         self._last_death = None
 
 
@@ -111,12 +112,12 @@ class _Snapshots:
     """Takes one snapshot at a time, each in a copy of the executor that ends afterwards."""
 
     def __init__(self, timeout_s: float) -> None:
-        #: Set while a snapshot is wanted.
+        #: The function that gets the snapshot. None while no snapshot is wanted.
         self.taken: Taken | None = None
         self.process: ExecutorLink | None = None
         self.watchdog = _Watchdog(timeout_s)
         self._data = ChunkedBytes()
-        #: Objects that have failed a snapshot. Those that are quarantined are left out of the next.
+        #: The objects that have made a snapshot fail. Once they are quarantined, later snapshots leave their data out.
         self._unsavable: list[int] = []
 
     def begin(self, process: ExecutorLink) -> None:
@@ -160,14 +161,15 @@ class _Snapshots:
 class Supervisor:
     """The executor of one replica, with its standby and the log between them.
 
-    ``done`` gets the results of slots, None if a job had none, and of reads; a read that has to run again comes back
-    itself. The results of a slot are reported once, unless a verdict changes them.
+    ``done`` is called after each job, with the results of its slots (None if it had none) and the replies to its reads.
+    A read that has to run again is passed back in place of its reply.
+    The results of a slot are reported once, unless a verdict changes them.
     """
 
     def __init__(
         self, boot: Boot, done: Callable[[Applied | None, list[Reply | Reading]], None], fail_stop: FailStop
     ) -> None:
-        #: The fault that waits for a verdict. No read runs meanwhile, nor does its slot.
+        #: The fault that waits for a verdict. Until then neither the fault's slot nor any read is executed.
         self.fault: Verdict | None = None
         #: The "Class.method" that has been running for more than a moment, else empty.
         self.executing = ""
@@ -184,7 +186,7 @@ class Supervisor:
         self._standby_slot = 0
         #: The executor's next slot. It is below ``_reported_slot`` during a replay.
         self._next_slot = self._reported_slot = 0
-        #: The snapshot that is being restored, and the objects that have stopped earlier attempts.
+        #: The snapshot that is being restored, and the objects that have made earlier attempts crash or hang.
         self._restoring: ChunkedBytes | None = None
         self._skip: list[int] = []
         self._deaths = 0
@@ -196,11 +198,11 @@ class Supervisor:
         self._executor.spawn(self._boot)
         self._standby: ExecutorLink | None = None
         self._needs_standby = True
-        #: Whether the standby lacks threads that a library relies on; and the snapshot that then takes its state to a
-        #: new interpreter.
+        #: Whether the standby lacks threads that a library has started, since a fork copies none. If such a standby
+        #: takes over, ``_reloading`` moves its state to a new interpreter by a snapshot.
         self._lacks_threads = False
         self._reloading: _Snapshots | None = None
-        #: The time and the size of the log that the executor is ahead of the standby.
+        #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
         #: The executor's unanswered request: a job, the copy that it forks, or the snapshot that it restores.
         self._pending: Execute | ExecutorLink | ChunkedBytes | None = None
@@ -294,7 +296,7 @@ class Supervisor:
             self._advance()
 
     def _fork_failed(self, reason: str) -> None:
-        """Go on with the old standby, and without the snapshot; both are tried again later."""
+        """Continue with the old standby, and without the snapshot. Both forks are tried again later."""
         text = f"The executor cannot fork: {reason}."
         logger.warning(text)
         self._needs_standby, self._ahead_s = False, 0.0
@@ -410,7 +412,10 @@ class Supervisor:
         self._roll_back()
 
     def _obey(self, verdict: Verdict) -> None:
-        """Apply a verdict at its slot. If that is too long ago, the executor reports it (Rule R23)."""
+        """Have a verdict applied at the slot of its fault, rolling back to that slot if necessary.
+
+        If even the standby is past that slot, the executor will report the verdict as late (Rule R23).
+        """
         fault = self.fault
         if verdict.slot < self._standby_slot:
             return
@@ -441,7 +446,7 @@ class Supervisor:
         self._next_slot = self._standby_slot
 
     def _reload(self, taken: Snapshot | SnapshotFailed, _: Verdict | None) -> None:
-        """Go on in a new interpreter; or in the fork after all, if its state cannot be in a snapshot."""
+        """Continue in a new interpreter. If no snapshot could be taken, continue in the former standby after all."""
         self._reloading = None
         if isinstance(taken, Snapshot):
             self.close()

@@ -15,14 +15,14 @@ M = TypeVar("M", bound=Hashable)
 _T = TypeVar("_T")
 #: The most names listed in a message.
 _NAMED = 8
-#: Number of slots whose reports are kept for late reports.
+#: The reports of this many slots are remembered, so that a slow replica's report can still be compared.
 _REMEMBERED = 8
 
 
 def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...], str] | None:
     """Return the replicas that a majority of all contradicts, and a text that says what differs.
 
-    There are no such replicas if no majority agrees. Returns None while all agree, and while missing reports may
+    The list of replicas is empty if no majority agrees. Returns None while all agree, and while missing reports may
     still make a majority. ``reports`` are those of one slot, by replica; ``total`` counts the ensemble's replicas.
     """
     camps: dict[DigestReport, list[M]] = {}
@@ -89,11 +89,15 @@ class Comparison:
         self._void_to = 0
 
     def begin_after(self, slot: int) -> None:
-        """Ignore reports up to this slot: a verdict has settled, or changed, what they are about."""
+        """Ignore reports up to this slot, because a verdict has since dealt with the states that they describe."""
         self._void_to = max(self._void_to, slot)
 
     def add(self, replica: Member, report: DigestReport, view: View) -> list[tuple[Member, Reinstall]] | Verdict:
-        """Add a replica's report. Return the orders for a minority, each once; a verdict if there is no majority."""
+        """Add a replica's report, and return what to do about the differences.
+
+        That is one ``Reinstall`` for each replica that differs from a majority and was not told yet. If no majority
+        agrees, it is a verdict.
+        """
         if report.slot <= self._void_to:
             return []
         known = self._by_slot.setdefault(report.slot, {})

@@ -1,14 +1,14 @@
 """The client-facing part of a replica: put requests into batches, answer clients, and judge leases.
 
-Pure: it owns the replica's part in consensus, and does no I/O. Its role carries ``decisions`` and ``reads`` to the
-executor, in that order, and the results back to ``executed`` and ``answer``. So user code never holds up heartbeats,
-elections or the log.
+The service drives the replica's consensus (``paxos.replica``), and does no I/O. ``roles.replica`` passes decided slots
+and then reads to the executor, and hands the results back to ``executed`` and ``answer``. So user code never holds up
+heartbeats, elections or the log.
 
 Invariants:
 
 - an entry may be proposed any number of times, by any leader; the executor executes it once;
-- a reply goes to every client that asked for it under this leadership. Routes are not replicated: at a change of leader
-  clients are told, and send their unanswered calls again;
+- a reply goes to every client that asked for it under this leadership. The lists of those clients, called routes,
+  are not replicated: at a change of leader clients are told, and send their unanswered calls again;
 - accepted and unexecuted work is bounded (``Backlog``, ``Readings``); beyond that clients are told ``Busy``;
 - the leader alone judges leases, on its own monotonic clock, from the moment it began to lead. Its judgement takes
   effect only through the log, and is void if the session logged anything that the leader had not seen.
@@ -63,7 +63,7 @@ from concoord_ray.protocol.messages import (
 from concoord_ray.protocol.results import Applied, DigestReport, Reinstall, too_large
 from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
-#: Bytes of an entry besides its command and acks, and of each ack.
+#: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32
 _ACK_BYTES = 18
 
@@ -83,8 +83,8 @@ class Backlog:
     """The commands that the leader has accepted and not yet executed, and their size.
 
     A command counts until its slot is applied here: while it waits to be proposed, while acceptors vote, and while user
-    code holds up the executor. So this limit bounds every queue behind the leader. Parked calls do not count any more:
-    however many wait for a lock, its release is accepted.
+    code holds up the executor. So this limit bounds every queue behind the leader. Parked calls do not count, so the
+    release of a lock is accepted however many calls wait for it.
     """
 
     def __init__(self, config: Config) -> None:
@@ -103,7 +103,7 @@ class Backlog:
         return self._taken >= self._max_taken or self._taken_bytes >= self._max_taken_bytes
 
     def take(self, entry: Entry, size_bytes: int) -> None:
-        """Add an entry of this ``size_of``. The ensemble's own are added even if the backlog is full."""
+        """Add an entry, whose ``size_of`` is given. The ensemble adds its own entries even if the backlog is full."""
         self.waiting.append(entry)
         self._waiting_bytes += size_bytes
         self._taken += 1
@@ -149,9 +149,9 @@ class Backlog:
 
 Key = tuple[int, int]
 
-#: Decay of the estimated result size, per answer.
+#: Each answer shrinks the estimated size of a result by this factor, unless that answer is larger.
 _FORGETTING = 0.9
-#: Maximum number of concurrent reads, and the same before any result size is known.
+#: The most reads that run at once; the most before any result's size is known; and the size of their results together.
 _AT_ONCE = 32
 _AT_ONCE_AT_FIRST = 8
 _READ_RESULTS_BYTES = 32 << 20
@@ -169,22 +169,22 @@ class Readings:
     """The reads of one leadership. Each waits for a confirmation round, for the read barrier, and for its turn.
 
     A read is executed only after a confirmation round that began after its arrival, on a state that has every slot
-    below the barrier taken at that moment. It may run later, on a newer state, so reads take turns. Results are made
-    only as fast as there is room for them:
+    below the barrier taken at that moment. It may also run later, on a newer state. So reads can take turns, and
+    results are made only as fast as there is room for them:
 
     - so many reads run at once that their results make about ``_READ_RESULTS_BYTES``, judged by the largest recent one;
-    - reads of a client that does not accept what it was already sent wait until it does, and hold up no others.
+    - if a client's connection is full, its reads wait until there is room, and do not hold up other clients' reads.
 
     All unanswered reads are bounded in number and size.
 
     A read that looks at the clock gets a time that is in the log. If no slot stamped after its arrival is applied yet,
     ``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the
-    read again once that is applied. So the read has a place among the log's slots, with the state and time of that
-    place. Hence, whoever leads, and whatever the replicas' clocks say:
+    read again once that is applied. So the read sees the state and the time of one and the same slot. Hence, whoever
+    leads, and whatever the replicas' clocks say:
 
     - a read sees the leader's time at some moment between its call and its answer. (While a new leader's clock is
       behind times already given out, time stands still.)
-    - if one call ends before another begins, the other sees no earlier time, be they reads or commands;
+    - if one call ends before another begins, the second sees no earlier time, whether they are reads or commands;
     - a read that sees a later time than another sees no older state.
 
     Such a read waits for the log as a command does, unless a slot has just been logged. Other reads never touch the
@@ -298,7 +298,7 @@ class Readings:
         self.ready.clear()
 
     def _release(self) -> None:
-        """Let as many reads run as may, but for those whose clients have no room."""
+        """Let as many reads run as the limit allows, except those whose clients have no room for the results."""
         turn, left = self._turn, len(self._turn)
         while left > 0:
             if len(self._running) >= self._at_once:
@@ -306,7 +306,7 @@ class Readings:
             left -= 1
             reading = turn.popleft()
             key = reading.entry.session, reading.entry.seq
-            if key not in self.unanswered:  # Answered by a run from an earlier leadership of this replica.
+            if key not in self.unanswered:  # It was started in an earlier leadership of this replica, and is answered.
                 continue
             if self._may_answer(key):
                 self._running.add(key)
@@ -318,7 +318,7 @@ class Readings:
 
 #: Heartbeat intervals within which a majority of the acceptors must have answered.
 _HEARD_HEARTBEATS = 5
-#: How many routes a disconnect looks at, on average.
+#: Routes are searched for disconnected clients so seldom that each disconnect pays for a look at this many.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
 
@@ -337,7 +337,7 @@ class Service:
     """The client-facing part of one replica.
 
     Its role calls ``flush`` at once if ``flushes_at_once``, else at the end of the loop's turn if ``wants_flush``. All
-    that has come by then is one batch.
+    commands that have arrived by then form one batch.
     """
 
     def __init__(self, replica: Replica, config: Config, now_s: float) -> None:
@@ -350,7 +350,8 @@ class Service:
         self._max_payload_bytes = config.max_payload_bytes
         self._clients: dict[Member, None] = {}
         self._routes: dict[tuple[int, int], list[Member]] = {}
-        #: Disconnected clients that routes still name. They are removed together, since that takes a look at each.
+        #: Disconnected clients that routes still name. They are removed in bulk, since that takes a look at every
+        #: route.
         self._left: set[Member] = set()
         self._backlog = Backlog(config)
         self._leases: dict[int, _Lease] = {}
@@ -362,6 +363,7 @@ class Service:
         self._crowded: set[Member] = set()
         #: Sessions with too many unacknowledged results.
         self._overfull: tuple[int, ...] = ()
+        #: What clients were last told: whether this replica leads, the leader's index, and whether there is a quorum.
         self._standing: tuple[bool, int | None, bool] = (False, None, True)
         self._time_ns = 0
         self._time_at_s = now_s
@@ -387,23 +389,24 @@ class Service:
     def flushes_at_once(self) -> bool:
         """Return whether to ``flush`` now, not at the end of the loop's turn, since waiting would batch no more.
 
-        That is so if no slot or confirmation round is in flight, whose end would bring more commands or reads.
+        Waiting helps only while a slot or confirmation round is in flight, because its end brings further calls.
         """
         if self._backlog.waiting:
             return self.replica.leader.has_window(1)
         return self.readings.flushes_at_once() if self.readings.unanswered else False
 
     def _has_window(self) -> bool:
-        """Return whether another slot may be proposed. A large one goes alone, since it takes all of the bandwidth.
+        """Return whether another slot may be proposed. A large slot goes alone, since it takes all the bandwidth.
 
-        A new leader first executes what it has adopted. If that fails, no new call counts as perhaps answered.
+        A new leader first executes the slots that it has adopted from earlier leaders. So if one of those has a fault,
+        no new call is behind it that the verdict would have to treat as perhaps answered.
         """
         if self.applied_slot < self.replica.leader.adopted_below:
             return False
         return self._may_stamp() and self._backlog.has_window(self.replica.learner.next_slot)
 
     def _reads_need_time(self) -> bool:
-        """Return whether reads wait for a stamp that was not proposed yet. A full log takes none for them either."""
+        """Return whether reads wait for a stamp that was not proposed yet. Reads wait too while the log is full."""
         if not self.readings.early:
             return False
         needed_slot = max(reading.since_slot for reading in self.readings.early)
@@ -429,11 +432,11 @@ class Service:
         return (deadline_ns - self._now_ns(now_s)) / 1e9
 
     def crowded(self, client: Member) -> None:
-        """Make no results for the client until it has room: its connection is full."""
+        """Stop running the client's reads, because its connection is full."""
         self._crowded.add(client)
 
     def has_room(self, client: Member) -> None:
-        """Make results for the client again."""
+        """Run the client's reads again."""
         self._crowded.discard(client)
         self.readings.room()
 
@@ -495,7 +498,7 @@ class Service:
         self._next_deadline_ns = applied.next_deadline_ns
         self._backlog.applied(applied.next_slot)
         self._overfull, self._last_token = applied.crowded, applied.last_token
-        self.replica.truncation.is_eager = applied.has_user_code  # Its libraries may change before a replay.
+        self.replica.truncation.is_eager = applied.has_user_code  # Keep replays short (Rule R24).
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
@@ -610,7 +613,7 @@ class Service:
         return not route or not self._crowded.issuperset(route)
 
     def _log_is_full(self) -> bool:
-        """Return whether a replica still needs a full log. Commands wait until that replica catches up or leaves."""
+        """Return whether the log is full because a replica lags. Commands wait until it catches up or leaves."""
         return self.replica.learner.log_bytes >= self._config.max_log_bytes
 
     def _too_large(self, session: int, seq: int, what: str, size_bytes: int) -> Reply:
@@ -654,7 +657,7 @@ class Service:
         seen_slot = self.replica.learner.next_slot - 1
         for session, lease in self._leases.items():
             if lease.until_s <= now_s:
-                lease.until_s = now_s + lease.ttl_s  # If the log voids this, judge again after another lease.
+                lease.until_s = now_s + lease.ttl_s  # If the command has no effect, try again after another lease.
                 entry = Entry(0, 0, (), encode_message(ExpireSession(session, seen_slot)))
                 self._backlog.take(entry, size_of(entry))
         self._leases_hold_until_s = min((lease.until_s for lease in self._leases.values()), default=now_s)

@@ -2,8 +2,8 @@
 
 A replica that has fallen behind every log pulls a snapshot, chunk by chunk. The receiver asks for each chunk, of any
 replica that answers, so that a large snapshot never fills a connection that other messages need, and no sender keeps
-track of receivers. The sender takes a snapshot unless it holds one that will do, and drops it when nobody has pulled
-for a while. The leader is asked last: it has other work.
+track of receivers. The sender takes a snapshot unless it has one that is new enough, and drops it when nobody has
+pulled for a while. The leader is asked last: it has other work.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from concoord_ray.serving.verdicts import Verdicts
 
 logger = logging.getLogger(__name__)
 
-#: Election timeouts for which a replica that is out of step leaves the leadership to others.
+#: A replica that is out of step (see ``StateKeeping``) does not try to lead for this many election timeouts.
 _OUT_OF_STEP_ELECTIONS = 3
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
-#: The same for a replica that has said that it is taking a snapshot.
+#: A replica that has said that it is taking a snapshot gets this many intervals.
 _LONG_PATIENCE = 240
-#: A request is repeated after this many times what the last answer took: a slow link must not fill up with answers.
+#: A request is repeated after this multiple of the time that the last answer took, so as not to flood a slow link.
 _SLOWER = 4
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
 _ANY = -1
@@ -50,7 +50,7 @@ _PARTS_OF_FULL_LOG = 4
 _TRIAL_INTERVAL_S = 1.0
 #: The least pause after a snapshot that failed because an object's state could not be pickled.
 SNAPSHOT_RETRY_S = 5.0
-#: The largest snapshot that a trial keeps, and the pause after a trial for each multiple of that size.
+#: A trial's snapshot stays in memory if it has at most this size. Each multiple of the size adds this pause after it.
 _SMALL_BYTES = 1 << 20
 _PAUSE_S = 2.0
 
@@ -65,7 +65,7 @@ class Snapshot(NamedTuple):
 
 
 def of_no_use(slot: int) -> SnapshotChunk:
-    """Return the answer of a replica that has nothing beyond this slot: the receiver has to ask another."""
+    """Return the answer of a replica that has no state beyond this slot. The receiver then asks another replica."""
     return SnapshotChunk(slot, _ANY, 0, 0, b"")
 
 
@@ -89,7 +89,8 @@ class SnapshotSource:
     ) -> SnapshotChunk | SnapshotComing:
         """Return the requested chunk, or the notice that a snapshot has to be taken first.
 
-        This log goes from ``first_slot`` to ``next_slot``. A replica that is not ahead of the receiver says so at once.
+        This replica's log goes from ``first_slot`` to ``next_slot``. A replica that is not ahead of the receiver says
+        so at once.
         """
         if next_slot <= pull.above:
             return of_no_use(next_slot)
@@ -109,7 +110,7 @@ class SnapshotSource:
         return [(to, self._chunk(snapshot, 0)) for to, pull in waiting.items() if snapshot.slot > pull.above]
 
     def none(self) -> list[tuple[Member, SnapshotChunk]]:
-        """Return the answer for every waiting replica when no snapshot can be taken: ask another."""
+        """Return the answers that tell the waiting replicas to ask another, since no snapshot can be taken here."""
         waiting, self._waiting = self._waiting, {}
         return [(to, of_no_use(pull.above)) for to, pull in waiting.items()]
 
@@ -148,7 +149,7 @@ class SnapshotSink:
             self._restart()
 
     def tick(self, above: int, sources: tuple[Member, ...], now_s: float) -> list[tuple[Member, SnapshotPull]]:
-        """Return the next request: repeated, or to the next of ``sources``, which are in order, if one stays silent."""
+        """Return the request to send now, if any. A silent source is asked again, and later the next of ``sources``."""
         if self._source not in sources or now_s - self._heard_at_s > max(
             _PATIENCE * self._interval_s, self._patience_s
         ):
@@ -338,8 +339,9 @@ class StateKeeping:
     there. While its state is wrong it does not lead, does not send or save its state, and what it saved before is set
     aside.
 
-    A replica also asks for a snapshot while its executor waits at a fault, which another may have survived; and when it
-    is **out of step**: it has executed calls that a verdict skips, or is not the source after a divergence (Rule R23).
+    A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
+    fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a verdict
+    skips, or that the replicas have diverged and the verdict has chosen another replica's state.
 
     It does no I/O: its messages go to the replica's outputs.
     """
@@ -405,12 +407,12 @@ class StateKeeping:
         self._replica.truncation.keep_from = self.trials.keep_from
 
     def reached(self, report: DigestReport, now_s: float) -> None:
-        """Send the executor's digests to the leader, which compares it."""
+        """Send the executor's digests to the leader, which compares them."""
         if not self._in_step_from:
             self.tell_leader(report, now_s)
 
     def tell_leader(self, message: DigestReport | Verdict, now_s: float) -> None:
-        """Send a finding to the leader, if there is one."""
+        """Send digests or a fault to the leader, if there is one."""
         replica = self._replica
         if replica.is_leader:
             self.receive(replica.me, message, now_s)
@@ -445,7 +447,7 @@ class StateKeeping:
             self._obey(message, now_s)
 
     def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
-        """Restore a snapshot, unless this replica's state is right and further."""
+        """Restore a snapshot, unless this replica's own state is correct and more recent."""
         replica, header = self._replica, snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         is_stuck = self.is_wrong or self._stopped_slot() is not None
@@ -477,7 +479,7 @@ class StateKeeping:
         self._send_all(self._sink.tick(self._above(), sources, now_s))
 
     def _lead_if_alone(self, now_s: float) -> None:
-        """Let a replica that is out of step lead once no other has for a while. Its state is then the ensemble's."""
+        """Let an out-of-step replica lead once no other has led for a while. Its state is then the ensemble's."""
         replica = self._replica
         if replica.is_leader:
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)

@@ -12,7 +12,7 @@ from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, Verdict, decode_outline, has_raised
 
-#: Heartbeats in which other replicas can report that they have survived a slot.
+#: A leader waits this many heartbeats for other replicas to report that they have executed a slot without its fault.
 _GRACE_HEARTBEATS = 3
 
 
@@ -39,7 +39,7 @@ class Verdicts:
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: Verdict) -> None:
-        """Have a fault outside the log proposed. Only a leader does; the fault will be found again."""
+        """Queue a fault from outside the log, to be proposed. A follower ignores it: it will be found again."""
         if self._replica.is_leader and fault not in self._reported:
             self._reported.append(fault)
 
@@ -71,10 +71,11 @@ class Verdicts:
         return tuple(map(self._complete, due))
 
     def _answered_below(self) -> int:
+        """Return the slot below which this leader, or an earlier one, may have answered calls."""
         return max(self._replica.leader.adopted_below, self._replica.truncation.applied_slot)
 
     def _has_waited(self, fault: Verdict, now_s: float) -> bool:
-        """Return whether the other replicas have had the time to survive the slot, if that could save an object."""
+        """Return whether the other replicas have had enough time to execute the slot, or waiting would save nothing."""
         is_new = fault.slot >= self._answered_below()
         if fault.slot == OUTSIDE_LOG or (is_new and fault.is_missing_code and fault.entry != BEFORE_ENTRIES):
             return True
@@ -83,6 +84,7 @@ class Verdicts:
         return now_s - self._leads_since_s >= self._config.election_timeout_s
 
     def _complete(self, fault: Verdict) -> Verdict:
+        """Return a fault as a verdict for the log: with a slot, and with the calls that may have been answered."""
         replica, below = self._replica, self._answered_below()
         if fault.slot == OUTSIDE_LOG:
             return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)

@@ -111,7 +111,7 @@ def test_the_text_of_an_object_shows_its_contents(cls: type, calls: list[tuple[A
     story = Story(cls)
     for method, *args in calls:
         story.call("x", method, *args)
-    assert str(story.log.executors[0].objects.instances()[0][1]) == shown
+    assert str(story.log.machines[0].objects.instances()[0][1]) == shown
 
 
 def test_members_of_a_membership_stay_until_they_are_removed() -> None:
@@ -235,4 +235,4 @@ def test_the_text_of_a_membership_object_shows_its_contents(
     story = Story(cls)
     for method, *args in calls:
         story.call("x", method, *args)
-    assert str(story.log.executors[0].objects.instances()[0][1]) == shown
+    assert str(story.log.machines[0].objects.instances()[0][1]) == shown

@@ -71,7 +71,7 @@ def test_the_semaphore_of_the_tutorial_works(folder: Path) -> None:
     assert story.call("a", "acquire") is True
     story.waits("b", "acquire")
     assert story.wakes("a", "release") == {"b": True}
-    assert repr(story.log.executors[0].objects.instances()[0][1]) == "<DSemaphore count=0>"
+    assert repr(story.log.machines[0].objects.instances()[0][1]) == "<DSemaphore count=0>"
 
 
 @pytest.mark.parametrize("name", [*objects.__all__, *samples.__all__])

@@ -45,7 +45,7 @@ def restore(executor: StateMachine, data: bytes) -> None:
 def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, dict[str | None, int]]:
     """Return the session that holds everything, and the objects. The second executor has the present format."""
     log = RestoredLog()
-    executor = log.executors[0]
+    executor = log.machines[0]
     if from_backup:
         restore(executor, read_file(path)[1])
     batches = msgspec.msgpack.decode(zlib.decompress(path.with_suffix(".log").read_bytes()))
@@ -116,7 +116,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     log = first_half()[0].log
     assert isinstance(log, RestoredLog)
-    data = b"".join([bytes(log.executors[0].snapshot()), *log.batches])
+    data = b"".join([bytes(log.machines[0].snapshot()), *log.batches])
     pickled_names = re.findall(rb"\x8c.(concoord_ray[\w.]*)\x94", data, re.DOTALL)
     assert set(pickled_names) == {b"concoord_ray.protocol.tags"}
 

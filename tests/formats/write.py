@@ -88,7 +88,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
 
 
 def attributes_by_tag() -> dict[str, str]:
-    executor = first_half()[0].log.executors[0]
+    executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
     seen, found = set(map(id, todo)), {}
     for each in todo:
@@ -116,7 +116,7 @@ def main() -> None:
     holder, ids = first_half()
     log = holder.log
     assert isinstance(log, RestoredLog)
-    write_file(backup, log.executors[0].snapshot(), ensemble="here", slot=len(log.batches))
+    write_file(backup, log.machines[0].snapshot(), ensemble="here", slot=len(log.batches))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     backup.with_suffix(".log").write_bytes(zlib.compress(encode_message(log.batches)))

@@ -1,6 +1,6 @@
 """A log whose entries are decided and executed at once, for tests of the state machine.
 
-Two executors run side by side, and each reply of one must be a reply of the other: each test is also a test of
+Two state machines run side by side, and each reply of one must be a reply of the other: each test is also a test of
 determinism.
 """
 
@@ -83,7 +83,7 @@ class Log:
     """Decides slots, and returns the replies to their commands."""
 
     def __init__(self) -> None:
-        self.executors = [StateMachine("here"), StateMachine("here")]
+        self.machines = [StateMachine("here"), StateMachine("here")]
         self.time_ns = SECOND_NS
         self.applied = Applied()
         self._slot = 0
@@ -94,9 +94,9 @@ class Log:
         """Decide one slot, and return its replies."""
         batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded))
         outcomes = []
-        for executor in self.executors:
-            executor.apply(self._slot, batch)
-            outcomes.append(executor.take_applied())
+        for machine in self.machines:
+            machine.apply(self._slot, batch)
+            outcomes.append(machine.take_applied())
         self._slot += 1
         self.applied, other = outcomes
         assert self.applied == other
@@ -163,7 +163,7 @@ class Client:
 
     def read(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> Reply:
         command = encode_message(calling(object_id, method, *args, **kwargs))
-        replies = [executor.read(Entry(self.session, -1, (), command)) for executor in self.log.executors]
+        replies = [machine.read(Entry(self.session, -1, (), command)) for machine in self.log.machines]
         assert replies[0] is not None
         assert replies[0] == replies[1]
         return replies[0]

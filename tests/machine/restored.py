@@ -1,4 +1,4 @@
-"""A log whose second executor is restored from snapshots of the first."""
+"""A log whose second state machine is restored from snapshots of the first."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.machine.log import Log, describe
 
 
 class RestoredLog(Log):
-    """``restore`` replaces the second executor by one restored from a snapshot of the first. Both must go on alike."""
+    """``restore`` gives the second state machine a snapshot of the first. Both must go on alike."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,9 +23,9 @@ class RestoredLog(Log):
     def decide(self, *entries: Entry) -> list[Reply]:
         batch = encode_message(Batch(self.time_ns, self.time_ns, entries))
         outcomes = []
-        for executor in self.executors:
-            executor.apply(len(self.batches), batch)
-            outcomes.append(executor.take_applied())
+        for machine in self.machines:
+            machine.apply(len(self.batches), batch)
+            outcomes.append(machine.take_applied())
         self.batches.append(batch)
         self.applied, other = outcomes
         assert comparable(self.applied.replies) == comparable(other.replies)
@@ -34,14 +34,14 @@ class RestoredLog(Log):
         return self.applied.replies
 
     def restore(self) -> Applied:
-        self.executors[1] = StateMachine("here")
-        self.executors[1].restore(self.executors[0].snapshot())
-        assert self.executors[1].state.unreadable == {}
-        return self.executors[1].take_applied()
+        self.machines[1] = StateMachine("here")
+        self.machines[1].restore(self.machines[0].snapshot())
+        assert self.machines[1].state.unreadable == {}
+        return self.machines[1].take_applied()
 
 
 class AlwaysRestoredLog(RestoredLog):
-    """Restores the second executor before every slot."""
+    """Restores the second state machine before every slot."""
 
     def decide(self, *entries: Entry) -> list[Reply]:
         self.restore()

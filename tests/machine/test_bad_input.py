@@ -1,7 +1,7 @@
 """Users' objects that fail when they are inspected, printed, pickled or rebuilt: callers get an answer, and the log
 goes on.
 
-``Log`` runs two executors and compares their replies, so each of these answers is the same on every replica.
+``Log`` runs two state machines and compares their replies, so each of these answers is the same on every replica.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ LOCAL_FUNCTION: list[Callable[[], Any]] = []
 
 
 class LocalRunner:
-    """Runs the function in ``LOCAL_FUNCTION``, which needs no pickle, since the executor is in this process."""
+    """Runs the function in ``LOCAL_FUNCTION``, which needs no pickle, since the state machine is in this process."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -300,7 +300,7 @@ def test_impossible_allocations_raise_an_error(what: Callable[[], Any]) -> None:
 @pytest.mark.parametrize("make", [Opaque, NoBody, EveryAttribute, odd])
 def test_checkpoints_are_taken_of_state_that_cannot_be_inspected(make: Callable[[], Any]) -> None:
     log = Log()
-    log.executors = [StateMachine("here", Config(digest_interval_slots=1)) for _ in log.executors]
+    log.machines = [StateMachine("here", Config(digest_interval_slots=1)) for _ in log.machines]
     client = log.open()
     keeper = client.create(Keeper)
     LOCAL_FUNCTION.append(make)

@@ -28,9 +28,9 @@ from tests.support.tuning import TunedConfig
 
 
 def log_with(**bounds: Any) -> Log:
-    """Return a log whose executors have these limits."""
+    """Return a log whose state machines have these limits."""
     log = Log()
-    log.executors = [StateMachine("here", TunedConfig(**bounds)) for _ in log.executors]
+    log.machines = [StateMachine("here", TunedConfig(**bounds)) for _ in log.machines]
     return log
 
 
@@ -171,18 +171,18 @@ def test_small_results_count_with_their_overhead() -> None:
         kept.append(reply.seq)
         assert len(kept) < 100
         if len(kept) == 20:
-            log.executors[1] = StateMachine("here", config)
-            log.executors[1].restore(log.executors[0].snapshot())
-            log.executors[1].take_applied()
+            log.machines[1] = StateMachine("here", config)
+            log.machines[1].restore(log.machines[0].snapshot())
+            log.machines[1].take_applied()
     assert 40 < len(kept) < 60
-    assert len({executor.state.kept_bytes for executor in log.executors}) == 1
+    assert len({machine.state.kept_bytes for machine in log.machines}) == 1
     client.send(Acknowledge(), (1, client.seq))
     assert client.call(register, "echo", 2) == 2
     client.send(Acknowledge(), (1, client.seq))
-    assert [executor.state.sessions[client.session].kept_bytes for executor in log.executors] == [
-        executor.state.kept_bytes for executor in log.executors
+    assert [machine.state.sessions[client.session].kept_bytes for machine in log.machines] == [
+        machine.state.kept_bytes for machine in log.machines
     ]
-    assert log.executors[0].state.kept_bytes < 500
+    assert log.machines[0].state.kept_bytes < 500
 
 
 def refused_or_not(reply: Reply) -> str | None:
@@ -219,9 +219,9 @@ def test_the_size_of_kept_results_survives_a_snapshot() -> None:
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 12_000))
     restored = StateMachine("here", TunedConfig(max_kept_bytes=10_000))
-    restored.restore(bytes(log.executors[0].snapshot()))
+    restored.restore(bytes(log.machines[0].snapshot()))
     assert restored.take_applied().crowded == (client.session,)
-    log.executors[1] = restored
+    log.machines[1] = restored
     assert refused(client.ask(calling(register, "echo", 1))) == "Overloaded"
     log.decide(client.entry(Acknowledge(), (1, client.seq)))
     assert client.call(register, "echo", 1) == 1
@@ -233,15 +233,15 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
     client = log.open()
     register = client.create(Register)
     client.ask(calling(register, "echo", "y" * 12_000))
-    leader, follower = log.executors
+    leader, follower = log.machines
     follower.state.sessions[client.session].kept_bytes -= 5_000
     for crowded, told in (((), None), ((client.session,), "Overloaded")):
         batch = encode_message(
             Batch(log.time_ns, log.time_ns, (client.entry(calling(register, "append", 1)),), b"", crowded)
         )
-        for executor in (leader, follower):
-            executor.apply(executor.next_slot, batch)
-            (reply,) = executor.take_applied().replies
+        for machine in (leader, follower):
+            machine.apply(machine.next_slot, batch)
+            (reply,) = machine.take_applied().replies
             assert refused_or_not(reply) == told
 
 
@@ -254,7 +254,7 @@ def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
     replies = log.decide(*calls, counted)
     assert [refused_or_not(reply) for reply in replies[:5]] == [None] * 3 + ["OutcomeUnknown"] * 2
     assert result(replies[5]) == 1  # Small results are still kept.
-    assert all(executor.state.kept_bytes < 21_000 for executor in log.executors)
+    assert all(machine.state.kept_bytes < 21_000 for machine in log.machines)
 
 
 def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
@@ -262,7 +262,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     client = log.open()
     register = client.create(Register)
     assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(executor.state.kept_bytes < 2000 for executor in log.executors)  # Only the error is kept.
+    assert all(machine.state.kept_bytes < 2000 for machine in log.machines)  # Only the error is kept.
 
 
 # Sessions and objects.

@@ -103,7 +103,7 @@ class Pair:
 
 
 def grants_kept(log: Log) -> int:
-    return max(len(executor.state.grants) for executor in log.executors)
+    return max(len(machine.state.grants) for machine in log.machines)
 
 
 @pytest.mark.parametrize("waits", [False, True])

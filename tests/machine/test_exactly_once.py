@@ -79,7 +79,7 @@ def test_answers_are_kept_until_they_are_acknowledged() -> None:
     counter = client.create(Counter)
     for _ in range(50):
         client.call(counter, "increment")
-    session = log.executors[0].state.sessions[client.session]
+    session = log.machines[0].state.sessions[client.session]
     assert len(session.answers) == 51
     client.send(Acknowledge(), (1, 51))
     assert session.answers == {}
@@ -91,7 +91,7 @@ def test_acknowledge_commands_need_no_acknowledgement() -> None:
     client = log.open()
     for _ in range(5):
         assert result(client.ask(Acknowledge())) is None
-    session = log.executors[0].state.sessions[client.session]
+    session = log.machines[0].state.sessions[client.session]
     assert session.answers == {}
     assert session.acknowledged.ranges() == ((1, 5),)
 
@@ -105,7 +105,7 @@ def test_calls_after_a_parked_call_can_be_acknowledged() -> None:
     for _ in range(10):
         client.call(counter, "increment")
     client.send(Acknowledge(), (1, parked - 1), (parked + 1, client.seq))
-    session = log.executors[0].state.sessions[client.session]
+    session = log.machines[0].state.sessions[client.session]
     assert session.answers == {}
     replies = other.send(calling(lock, "release"))
     assert [(r.session, r.seq, result(r)) for r in replies] == [
@@ -137,7 +137,7 @@ def test_acknowledging_a_parked_call_ends_its_wait() -> None:
     next_one.park(lock, "acquire")
     replies = given_up.send(Acknowledge(), (parked, parked))
     assert [(r.seq, r.outcome.name) for r in replies if r.seq == parked] == [(parked, "REFUSED")]
-    session = log.executors[0].state.sessions[given_up.session]
+    session = log.machines[0].state.sessions[given_up.session]
     assert session.parked == {}
     assert session.answers == {}
     replies = holder.send(calling(lock, "release"))
@@ -173,7 +173,7 @@ def test_undecodable_commands_are_refused_and_the_log_goes_on() -> None:
         (reply,) = log.decide(entry)
         assert refused(reply) == "ProtocolViolation"
         assert log.decide(entry) == [reply]
-        read = log.executors[0].read(entry)
+        read = log.machines[0].read(entry)
         assert read is not None
         assert refused(read) == "ProtocolViolation"
     assert client.create(Counter) == 1

@@ -1,4 +1,4 @@
-"""Frozen groups. The first executor has the group in memory; the second has only its bytes, and must do the same."""
+"""Frozen groups. One state machine has the group in memory; another has only its bytes, and must do the same."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ ANSWER = refuse(StorageError("frozen"))
 
 class FreezingLog(RestoredLog):
     def freeze(self, object_id: int) -> list[Reply]:
-        first, second = self.executors
+        first, second = self.machines
         second.restore(first.snapshot(), skip=[object_id])
         second.take_applied()
         assert tuple(second.state.unreadable) == first.objects.group_of(object_id)
-        for executor in self.executors:
-            freezing.freeze(executor.calls, object_id, ANSWER)
+        for machine in self.machines:
+            freezing.freeze(machine.calls, object_id, ANSWER)
         assert second.state.unreadable == {}
         return self.decide()
 
     def thaw(self, object_id: int) -> list[Reply]:
-        self.executors[1].restore(self.executors[1].snapshot())
-        self.executors[1].take_applied()
-        for executor in self.executors:
-            freezing.thaw(executor.calls, object_id)
+        self.machines[1].restore(self.machines[1].snapshot())
+        self.machines[1].take_applied()
+        for machine in self.machines:
+            freezing.thaw(machine.calls, object_id)
         return self.decide()
 
 
@@ -109,15 +109,15 @@ def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
     source = "class Thing:\n def __repr__(self): return 'thing'"
     table = client.create(Map, {"a": load(source, folder="/site-packages").Thing()})
     counter = client.create(Counter, 4)
-    data = log.executors[0].snapshot()
+    data = log.machines[0].snapshot()
     load("", folder="/site-packages")
-    for executor in log.executors:
-        executor.restore(data)
-        executor.take_applied()
-        assert "a_users_module.Thing" in executor.state.unreadable[table]
-        freezing.freeze(executor.calls, table, ANSWER)
+    for machine in log.machines:
+        machine.restore(data)
+        machine.take_applied()
+        assert "a_users_module.Thing" in machine.state.unreadable[table]
+        freezing.freeze(machine.calls, table, ANSWER)
         with pytest.raises(MissingCode):
-            freezing.thaw(executor.calls, table)
+            freezing.thaw(machine.calls, table)
     assert client.call(counter, "increment") == 5
     assert client.ask(calling(table, "size")).payload == ANSWER.payload
     thing = load(source, folder="/site-packages").Thing
@@ -149,7 +149,7 @@ def test_a_snapshot_can_omit_a_group_that_cannot_be_pickled(load: Load, spoil: s
     client.create(Counter)
     bad = client.create(load(f"class Bad:\n def spoil(self): {spoil}").Bad)
     client.call(bad, "spoil")
-    first, second = log.executors
+    first, second = log.machines
     with pytest.raises(SnapshotFailed) as failed:
         first.snapshot()
     assert failed.value.object_id == bad
@@ -162,7 +162,7 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
     client, other = log.open(), log.open()
     table = client.create(Map)
     scratch = StateMachine("here")
-    scratch.restore(log.executors[0].snapshot())
+    scratch.restore(log.machines[0].snapshot())
     create, account = creation(load(FIRST).Account, name="a"), table + 1
     commands: tuple[Any, ...] = (
         create,
@@ -172,15 +172,15 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
     )
     scratch.apply_batch(scratch.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
     freezing.freeze(scratch.calls, account, ANSWER)
-    for executor in log.executors:
-        assert executor.objects.reserve(create) == account
-        freezing.freeze(executor.calls, account, ANSWER)
+    for machine in log.machines:
+        assert machine.objects.reserve(create) == account
+        freezing.freeze(machine.calls, account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            freezing.adopt(executor.calls, scratch.calls, account)
-        freezing.freeze(executor.calls, table, ANSWER)
+            freezing.adopt(machine.calls, scratch.calls, account)
+        freezing.freeze(machine.calls, table, ANSWER)
     log.restore()
-    for executor in log.executors:
-        freezing.adopt(executor.calls, scratch.calls, account)
+    for machine in log.machines:
+        freezing.adopt(machine.calls, scratch.calls, account)
     log.thaw(table)
     assert client.call(account, "add") == 2
     other.park(account, "acquire")

@@ -19,7 +19,7 @@ from tests.machine.log import Client, calling
 from tests.machine.restored import RestoredLog
 from tests.machine.samples import Register
 
-#: Name in ``builtins`` that makes code in executors fail, as on a faulty machine.
+#: Name in ``builtins`` that makes code in state machines fail, as on a faulty machine.
 _SWITCH = "concoord_test_is_out_of_order"
 
 
@@ -140,7 +140,7 @@ def test_snapshots_of_containers_that_cannot_be_restored_fail(kind: type, args: 
     client, holder = held(log)
     client.call(holder, "make", kind, *args)
     with pytest.raises(SnapshotFailed, match=rf"Holder, object {holder} called 'held'.*{code}") as failed:
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     assert failed.value.object_id == holder
     client.call(holder, "hold", [1])
     log.restore()
@@ -176,7 +176,7 @@ def test_snapshots_of_installed_containers_that_cannot_be_restored_fail(
     client, holder = held(log)
     client.call(holder, "make", concoord_test_bags.Bag, 3)
     with pytest.raises(SnapshotFailed, match="called 'held'"):
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     del sys.modules["concoord_test_bags"]
 
 
@@ -244,19 +244,19 @@ def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(part: A
     log = RestoredLog()
     client, holder = held(log)
     client.call(holder, "hold", [part])
-    data = log.executors[0].snapshot()
-    executor = StateMachine("here")
+    data = log.machines[0].snapshot()
+    machine = StateMachine("here")
     break_down()
     for _ in range(2):
-        executor.restore(data)
-        assert list(executor.state.unreadable) == [holder]
-        assert re.search(rf"{code} of .*\)", executor.state.unreadable[holder])
-        assert [info.name for info, _ in executor.objects.instances()] == ["before", "after"]
-        data = executor.snapshot()
+        machine.restore(data)
+        assert list(machine.state.unreadable) == [holder]
+        assert re.search(rf"{code} of .*\)", machine.state.unreadable[holder])
+        assert [info.name for info, _ in machine.objects.instances()] == ["before", "after"]
+        data = machine.snapshot()
     delattr(builtins, _SWITCH)
-    executor.restore(data)
-    assert executor.state.unreadable == {}
-    assert len(executor.objects.instance("here", holder).held) == 1
+    machine.restore(data)
+    assert machine.state.unreadable == {}
+    assert len(machine.objects.instance("here", holder).held) == 1
 
 
 @PARTS
@@ -268,7 +268,7 @@ def test_a_failed_snapshot_names_the_object_and_the_log_goes_on(part: Any, code:
     client.call(holder, "hold", [part])
     break_down()
     with pytest.raises(SnapshotFailed, match=rf"No snapshot.*{code} of") as failed:
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     assert failed.value.object_id == holder
     delattr(builtins, _SWITCH)
     client.call(holder, "hold", None)

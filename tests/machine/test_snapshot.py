@@ -1,4 +1,4 @@
-"""Snapshots: a restored executor goes on as the original. Primitives are in tests/objects/test_snapshots."""
+"""Snapshots: a restored state machine goes on as the original. Primitives are in tests/objects/test_snapshots."""
 
 from __future__ import annotations
 
@@ -75,14 +75,14 @@ _NEW_PROCESS = """
 import pickle, sys
 from concoord_ray.machine.state_machine import StateMachine
 data, batches = pickle.load(sys.stdin.buffer)
-executor, replies = StateMachine("here"), []
+machine, replies = StateMachine("here"), []
 if data is not None:
-    executor.restore(data)
+    machine.restore(data)
 for batch in batches:
-    executor.apply(executor.next_slot, batch)
-    replies += [(r.session, r.seq, int(r.outcome), r.payload) for r in executor.take_applied().replies]
+    machine.apply(machine.next_slot, batch)
+    replies += [(r.session, r.seq, int(r.outcome), r.payload) for r in machine.take_applied().replies]
 assert not [name for name in sys.modules if name.partition(".")[0] == "tests"]
-pickle.dump((executor.snapshot(), replies), sys.stdout.buffer)
+pickle.dump((machine.snapshot(), replies), sys.stdout.buffer)
 """
 
 
@@ -188,7 +188,7 @@ def test_deadlines_survive_a_restore() -> None:
     other.send(Cancel(withdrawn))
     other.park(lock, "acquire", timeout=2)
     applied = log.restore()
-    assert len(log.executors[1].state.timers) == 2
+    assert len(log.machines[1].state.timers) == 2
     assert log.applied.next_deadline_ns == applied.next_deadline_ns == 3 * SECOND_NS
     late.park(lock, "acquire", timeout=2)
     assert log.pass_time(1.5) == []
@@ -228,16 +228,16 @@ def test_cancel_releases_locks_after_a_restore() -> None:
 def test_a_restore_reports_opened_and_ended_sessions() -> None:
     log = RestoredLog()
     one, other = log.open(ttl_s=3), log.open(ttl_s=4)
-    executor = StateMachine("here")
-    executor.restore(log.executors[0].snapshot())
-    assert executor.take_applied().opened == [(one.session, 3 * SECOND_NS), (other.session, 4 * SECOND_NS)]
+    machine = StateMachine("here")
+    machine.restore(log.machines[0].snapshot())
+    assert machine.take_applied().opened == [(one.session, 3 * SECOND_NS), (other.session, 4 * SECOND_NS)]
     one.send(CloseSession())
     late = log.open()
-    executor.restore(log.executors[0].snapshot())
-    applied = executor.take_applied()
+    machine.restore(log.machines[0].snapshot())
+    applied = machine.take_applied()
     assert [session for session, _ in applied.opened] == [other.session, late.session]
     assert applied.ended == [one.session]
-    assert applied.next_slot == log.executors[0].next_slot
+    assert applied.next_slot == log.machines[0].next_slot
 
 
 @pytest.mark.slow
@@ -249,7 +249,7 @@ def test_waiting_calls_keep_their_order_after_a_restore() -> None:
     waiting = [other.entry(calling(lock, "acquire", owner=str(n), timeout=5 + n % 7)) for n in range(20_000)]
     log.decide(*waiting)
     log.restore()
-    assert log.executors[1].state.n_parked == 20_000
+    assert log.machines[1].state.n_parked == 20_000
     replies = [reply for _ in range(50) for reply in holder.send(calling(lock, "release")) if reply.session == 2]
     assert [reply.seq for reply in replies] == [entry.seq for entry in waiting[:50]]
     assert len(log.pass_time(30)) == 20_000 - 50
@@ -365,7 +365,7 @@ def test_keys_in_each_others_dicts_are_hashed_once_they_are_restored() -> None:
 def test_the_header_has_ensemble_slot_view_and_python_version() -> None:
     log = RestoredLog()
     log.open()
-    header = snapshots.header(log.executors[0].snapshot(b"the view"))
+    header = snapshots.header(log.machines[0].snapshot(b"the view"))
     assert (header.ensemble, header.next_slot, header.extra) == ("here", 1, b"the view")
     assert header.python == sys.version_info[:2]
 
@@ -388,9 +388,9 @@ def test_a_failed_restore_changes_nothing(how: str) -> None:
     log = RestoredLog()
     client = log.open()
     register = client.create(Register, 1)
-    data = _spoiled(bytes(log.executors[0].snapshot()))[how]
+    data = _spoiled(bytes(log.machines[0].snapshot()))[how]
     with pytest.raises(SnapshotUnusable):
-        log.executors[1].restore(data)
+        log.machines[1].restore(data)
     assert client.call(register, "append", 2) == 2
     log.restore()
 

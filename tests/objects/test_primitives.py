@@ -262,7 +262,7 @@ def test_waking_a_call_costs_the_same_with_ten_and_ten_thousand_waiters(
         holder.call(object_id, *before)
         entries = tuple(other.entry(calling(object_id, *waiting, owner=str(n))) for n in range(waiters))
         assert log.decide(*entries) == []
-        executor = log.executors[0]
+        executor = log.machines[0]
         wake = Entry(holder.session, holder.seq + 1, (), encode_message(calling(object_id, *wakes)))
         costs.append(calls_of(executor, encode_message(Batch(log.time_ns, log.time_ns, (wake,)))))
     assert costs[0] == costs[1]

@@ -415,7 +415,7 @@ def test_no_item_is_lost_or_done_twice_after_random_calls(cls: type, seed: int) 
         else:
             client.send(CloseSession())
             clients[place] = log.open()
-        check(log.executors[0].objects.instances()[0][1])
+        check(log.machines[0].objects.instances()[0][1])
     last = log.open()
     for client in clients:
         client.send(CloseSession())

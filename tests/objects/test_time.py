@@ -104,7 +104,7 @@ def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
 def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
     story = Story(Clock)
     story.call("a", "start", 1e6)
-    instance = weakref.ref(story.log.executors[0].objects.instances()[0][1])
+    instance = weakref.ref(story.log.machines[0].objects.instances()[0][1])
     story.session("a").send(Delete(story.object_id))
     gc.collect()
     assert instance() is None
@@ -126,7 +126,7 @@ def test_a_map_frees_expired_entries_without_writes() -> None:
     story.call("a", "update", dict.fromkeys(range(50)), ttl=10)
     for seconds, left in ((9, 51), (1, 1), (90, 0)):
         story.passes(seconds)
-        assert [len(each.objects.instances()[0][1]._items) for each in story.log.executors] == [left, left]
+        assert [len(each.objects.instances()[0][1]._items) for each in story.log.machines] == [left, left]
     assert story.log.applied.next_deadline_ns is None
 
 

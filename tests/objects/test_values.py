@@ -179,7 +179,7 @@ def test_a_map_entry_that_is_written_often_takes_no_more_memory() -> None:
     story = Story(Map)
     for n in range(100):
         story.call("x", "set", "heartbeat", n, ttl=1_000_000)
-    instance = story.log.executors[0].objects.instances()[0][1]
+    instance = story.log.machines[0].objects.instances()[0][1]
     assert (len(instance._items), len(instance._expiry)) == (1, 1)
 
 

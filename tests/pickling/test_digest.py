@@ -506,7 +506,7 @@ def _busy() -> tuple[Log, Client, int, int]:
 @pytest.mark.parametrize("budget", [BUDGET, 300, 40])
 def test_executors_of_the_same_log_have_equal_digests(budget: int) -> None:
     log, holder, lock, queue = _busy()
-    one, other = log.executors
+    one, other = log.machines
     seen = set()
     for command in (calling(queue, "get"), calling(lock, "release"), calling(lock, "inspect")):
         holder.ask(command)
@@ -518,11 +518,11 @@ def test_executors_of_the_same_log_have_equal_digests(budget: int) -> None:
 
 def test_a_new_waiter_changes_the_digest() -> None:
     log, holder, lock, _ = _busy()
-    instance = log.executors[0].objects.instance("here", lock)
+    instance = log.machines[0].objects.instance("here", lock)
     before = of(instance)
     holder.park(lock, "acquire")
     after = of(instance)
-    assert before != after == of(log.executors[1].objects.instance("here", lock)) == of(pickled_copy(instance))
+    assert before != after == of(log.machines[1].objects.instance("here", lock)) == of(pickled_copy(instance))
 
 
 # Bounds.

@@ -235,9 +235,9 @@ def test_a_stored_object_lives_until_nothing_refers_to_it() -> None:
         drop_handles(client)
         client.send(Acknowledge(), (1, client.seq))
     assert [client.call(stored(client, table, "kept"), "increment") for _ in range(3)] == [1, 2, 3]
-    assert len(client.log.executors[1].objects) <= 2 * FIRST_SEARCH + 3
+    assert len(client.log.machines[1].objects) <= 2 * FIRST_SEARCH + 3
     client.ask(Delete(table))
-    assert len(client.log.executors[1].objects) == 0
+    assert len(client.log.machines[1].objects) == 0
 
 
 def test_a_stored_object_that_was_deleted_is_no_copy() -> None:
@@ -255,6 +255,6 @@ def test_a_group_forgets_deleted_members_of_which_it_has_nothing() -> None:
     client.ask(Delete(lock))
     for _ in range(2 * FIRST_SEARCH):
         client.ask(Delete(client.create(AtomicReference, Handle(condition))))
-    table = client.log.executors[0].objects
+    table = client.log.machines[0].objects
     assert table.group_of(lock) == (condition,)
     assert table.group_of(condition + 1) == ()

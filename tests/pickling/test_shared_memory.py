@@ -185,7 +185,7 @@ def restore_and_run(make: Callable[[], Any], change: Callable[[Any], Any]) -> No
     holder = client.create(Holder, make, change)
     for _ in range(3):  # Snapshots of a restored state must work too.
         log.restore()
-        log.executors.reverse()
+        log.machines.reverse()
         client.call(holder, "run")
 
 
@@ -257,7 +257,7 @@ def test_views_and_iterators_that_pickle_would_copy_are_refused_by_name(kind: st
     late = client.create(Holder, list, lambda held: held.append(make()))
     client.call(late, "run")
     with pytest.raises(SnapshotFailed, match=rf"object {late}: self\.held\[0\] \({kind}\)"):
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
 
 
 def mapped(size: int) -> Any:
@@ -273,7 +273,7 @@ def test_arrays_that_share_a_memory_map_are_refused() -> None:
     late = client.create(Holder, lambda: [mapped(8)], lambda p: p.append(p[0][1:]))
     client.call(late, "run")
     with pytest.raises(SnapshotFailed, match=rf"object {late}: self\.held\[1\] \(numpy.ndarray\).* shares memory"):
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
 
 
 class Ledger:
@@ -320,10 +320,10 @@ def test_a_replica_restored_many_times_equals_one_that_was_never_restored(seed: 
     ledger = client.create(Ledger)
     for _ in range(150):
         client.ask(calling(ledger, "step", rng.randrange(100), rng.randrange(100), rng.randrange(1000)))
-        states = [executor.objects.instances()[0][1] for executor in log.executors]
+        states = [executor.objects.instances()[0][1] for executor in log.machines]
         assert len({digest(state, budget=10_000, seed=0) for state in states}) == 1
         if rng.random() < 0.2:
             restored = StateMachine("here")
-            restored.restore(log.executors[1].snapshot())
+            restored.restore(log.machines[1].snapshot())
             restored.take_applied()
-            log.executors[1] = restored
+            log.machines[1] = restored

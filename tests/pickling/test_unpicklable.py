@@ -79,7 +79,7 @@ def test_objects_with_unpicklable_attributes_are_not_created(attribute: Callable
     assert isinstance(refusal, TypeError)
     assert re.search(named, str(refusal))
     assert " at 0x" not in str(refusal)
-    assert log.executors[0].objects.instances() == []
+    assert log.machines[0].objects.instances() == []
     client.create(Register, name="bad")
 
 
@@ -121,8 +121,8 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
         client = log.open()
         given = shared(client, size)
         create = client.entry(creation(cls, Handle(given)))
-        costs.append(calls_of(log.executors[0], encode_message(Batch(log.time_ns, log.time_ns, (create,)))))
-        assert len(log.executors[0].objects.instances()) == 2
+        costs.append(calls_of(log.machines[0], encode_message(Batch(log.time_ns, log.time_ns, (create,)))))
+        assert len(log.machines[0].objects.instances()) == 2
     assert abs(costs[0] - costs[1]) < 50  # Garbage of earlier tests may be collected meanwhile.
 
 
@@ -145,7 +145,7 @@ def test_a_failed_snapshot_names_the_attribute_that_became_unpicklable(name: str
     client.call(register, "append", Handle(late))
     client.call(late, "spoil")
     with pytest.raises(SnapshotFailed, match="lock") as failed:
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     found = failed.value
     assert (found.object_id, found.class_name, found.path) == (late, "Late", "self.deep['locks'][0]")
     client.call(late, "mend")
@@ -169,7 +169,7 @@ def test_memory_errors_while_a_snapshot_is_taken_are_raised() -> None:
     client = log.open()
     client.call(client.create(Hungry), "eat")
     with pytest.raises(MemoryError):
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
 
 
 class Nest:
@@ -201,7 +201,7 @@ def test_a_failed_snapshot_names_objects_that_are_nested_too_deeply() -> None:
     nest = client.create(Nest)
     client.call(nest, "nest", 100_000)
     with pytest.raises(SnapshotFailed, match="Nest, object 1: self is nested too deeply"):
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     client.call(nest, "unnest")
     log.restore()
 
@@ -226,5 +226,5 @@ def test_a_snapshot_that_cannot_be_restored_fails() -> None:
     shy = client.create(Shy)
     client.call(shy, "grow")
     with pytest.raises(SnapshotFailed, match="Shy, object 2") as failed:
-        log.executors[0].snapshot()
+        log.machines[0].snapshot()
     assert failed.value.object_id == shy

@@ -183,7 +183,7 @@ def test_guards_may_depend_on_objects_among_the_arguments(is_restored: bool) -> 
     store, buffer = client.create(Store), client.create(Buffer)
     client.park(store, "copy", Handle(buffer))
     if is_restored:
-        for executor in log.executors:
+        for executor in log.machines:
             executor.restore(executor.snapshot())
             executor.take_applied()
     assert answers(producer.send(calling(buffer, "put", "a")))[client.session] == ["a"]
@@ -209,7 +209,7 @@ def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments() -> No
         evaluated.append(call.method)
         return False
 
-    assert log.executors[0].objects._objects[store].guards.take_ready(fails) is None
+    assert log.machines[0].objects._objects[store].guards.take_ready(fails) is None
     assert evaluated == ["take", "count"]
 
 
@@ -429,7 +429,7 @@ def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is
     producer.send(Delete(between))
     waiting = consumer.park(last, "take")
     if is_restored:
-        for executor in log.executors:
+        for executor in log.machines:
             executor.restore(executor.snapshot())
             executor.take_applied()
     replies = producer.send(calling(first, "put", "a"))
@@ -448,7 +448,7 @@ def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
     client.call(hub, "feed", Handle(waiting), "a")
     client.call(waiting, "take")
     client.park(waiting, "take")
-    table = log.executors[0].objects
+    table = log.machines[0].objects
     assert table.may_be_ready(items[0]) == [waiting]
     steps = 0
 
@@ -474,7 +474,7 @@ def test_reads_do_not_link_objects() -> None:
     log = Log()
     client = log.open()
     feeder, buffer = client.create(Feeder), client.create(Buffer)
-    leader, follower = log.executors
+    leader, follower = log.machines
     reply = leader.read(Entry(client.session, -1, (), encode_message(calling(feeder, "sees", Handle(buffer)))))
     assert reply is not None
     assert result(reply) is True
@@ -488,7 +488,7 @@ def test_commands_on_unrelated_objects_evaluate_no_guard() -> None:
     client, other = log.open(), log.open()
     buffer, unrelated = client.create(Buffer), other.create(Buffer)
     client.park(buffer, "take")
-    for executor in log.executors:
+    for executor in log.machines:
         assert executor.objects.may_be_ready(unrelated) == []
         assert executor.objects.may_be_ready(buffer) == [buffer]
 

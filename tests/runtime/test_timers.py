@@ -130,7 +130,7 @@ def test_timers_of_woken_calls_do_not_accumulate() -> None:
         client.park(lock, "acquire", timeout=1_000_000.0)
         holder.call(lock, "release")
         client.call(lock, "release")
-    assert len(log.executors[0].state.timers) < 100
+    assert len(log.machines[0].state.timers) < 100
 
 
 def test_now_and_random_are_the_same_on_every_replica_and_differ_between_calls() -> None:

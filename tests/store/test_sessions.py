@@ -177,7 +177,7 @@ def test_an_expiry_is_void_if_the_session_was_active_since() -> None:
     log = Log()
     client = log.open()
     counter = client.create(Counter)
-    seen = log.executors[0].next_slot - 1
+    seen = log.machines[0].next_slot - 1
     client.call(counter, "increment")
     assert expire(log, client.session, seen) == []
     assert log.applied.ended == []
@@ -325,7 +325,7 @@ def test_objects_under_way_to_another_process_survive_the_end_of_their_giver() -
     assert exists(log, given, received) == [True, True]
     receiver.send(CloseSession())
     assert exists(log, given, received) == [True, False]
-    assert not log.executors[0].state.keepers
+    assert not log.machines[0].state.keepers
 
 
 def test_objects_kept_for_good_are_not_deleted_with_their_handles() -> None:

@@ -40,7 +40,7 @@ from tests.machine.samples import Blocker, Huge, Register
 
 
 def read(log: Log, command: Command) -> Any:
-    return log.executors[0].read(Entry(1, -1, (), encode_message(command)))
+    return log.machines[0].read(Entry(1, -1, (), encode_message(command)))
 
 
 # Names and ids.
@@ -125,7 +125,7 @@ def test_a_constructor_cannot_wait() -> None:
     reply = client.ask(creation(Blocker, wait=True, name="b"))
     assert type(error(reply)) is RuntimeError
     assert refused(read(log, Lookup("b"))) == "NoSuchObject"
-    assert log.executors[0].state.sessions[client.session].parked == {}
+    assert log.machines[0].state.sessions[client.session].parked == {}
 
 
 def test_undecodable_classes_raise_an_error() -> None:
@@ -139,7 +139,7 @@ def test_a_class_is_dropped_with_its_last_object() -> None:
     log = Log()
     client = log.open()
     one, other = client.create(Counter), client.create(Counter)
-    table = log.executors[0].objects
+    table = log.machines[0].objects
     client.send(Delete(one))
     assert len(table.library.codes) == 1
     client.send(Delete(other))
@@ -357,7 +357,7 @@ def test_reads_cannot_acquire_or_release(method: str, state: str) -> None:
     reply = client.read(blocker, method)
     assert isinstance(error(reply), (TypeError, RuntimeError))
     assert result(client.read(blocker, "describe")) == before
-    session = log.executors[0].state.sessions[client.session]
+    session = log.machines[0].state.sessions[client.session]
     held = session.holdings.get(Scope(client.session, ""), ())
     assert len(held) == (2 if state == "taken" else 0)
 
@@ -398,7 +398,7 @@ def test_objects_of_a_class_share_its_help_texts_and_method_flags() -> None:
         about = About(b"an id", "here", {"append": Help("A long text.", None)})
         result(client.ask(msgspec.structs.replace(creation(Register), about=about)))
     log.restore()
-    for executor in log.executors:
+    for executor in log.machines:
         first, *others = (info for info, _ in executor.objects.instances())
         assert first.about.help["append"].doc == "A long text."
         assert all(other.about is first.about and other.methods is first.methods for other in others)
@@ -501,7 +501,7 @@ def test_the_class_of_a_reconstructed_object_is_dropped_with_it() -> None:
     counter = client.create(Counter)
     client.ask(construct_again(counter, 3))
     client.send(Delete(counter))
-    assert log.executors[0].objects.library.codes == {}
+    assert log.machines[0].objects.library.codes == {}
 
 
 class Shelf:

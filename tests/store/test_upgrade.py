@@ -89,7 +89,7 @@ def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: 
     assert client.call(account, "add") == 100
     for each in (account, other, holder):
         client.ask(Delete(each))
-    assert [executor.objects.library.by_id for executor in client.log.executors] == [{}, {}]
+    assert [executor.objects.library.by_id for executor in client.log.machines] == [{}, {}]
 
 
 def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -> None:
@@ -149,7 +149,7 @@ def test_a_failed_migration_changes_nothing(client: Client, load: Load, last_ste
     assert [client.call(account, method) for method in ("add", "is_sound", "most")] == [1, True, (5, 5)]
     assert client.call(table, "size") == 1
     assert len(client.send(calling(account, "release"))) == 2
-    assert len(client.log.executors[0].objects.library.codes) == 2
+    assert len(client.log.machines[0].objects.library.codes) == 2
 
 
 def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client: Client, load: Load) -> None:
@@ -173,7 +173,7 @@ def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, 
     assert [client.call(each, "is_sound") for each in (one, other)] == [True, True]
     client.upgrade(other, new, double)
     assert [client.call(each, "add") for each in (one, other)] == [200, 102]
-    assert len(client.log.executors[0].objects.library.codes) == 1
+    assert len(client.log.machines[0].objects.library.codes) == 1
 
 
 def test_the_new_class_may_have_another_name_and_drop_classes_that_are_still_stored(client: Client, load: Load) -> None:

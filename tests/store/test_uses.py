@@ -37,7 +37,7 @@ class Sour:
 
 def ask(log: Log, command: Command) -> bytes:
     """Return the result of a read, which must be the same on both replicas."""
-    replies = [executor.read(Entry(9, -1, (), encode_message(command))) for executor in log.executors]
+    replies = [executor.read(Entry(9, -1, (), encode_message(command))) for executor in log.machines]
     assert replies[0] is not None
     assert replies[0] == replies[1]
     found = result(replies[0])
@@ -139,7 +139,7 @@ def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log) -> 
     client = log.open()
     lock = client.create(Lock, name="lock")
     client.call(lock, "acquire")
-    for executor in log.executors:
+    for executor in log.machines:
         assert executor.objects.delete(lock)
     (found,) = uses(log).used
     assert (found.name, found.class_name, found.n_holders) == (None, "", 1)
@@ -151,7 +151,7 @@ def test_the_report_is_the_same_after_a_restore(log: Log) -> None:
     client.call(lock, "acquire")
     client.park(lock, "acquire")
     before = uses(log)
-    log.executors[1].restore(log.executors[1].snapshot())
+    log.machines[1].restore(log.machines[1].snapshot())
     assert uses(log) == before
 
 
@@ -232,6 +232,6 @@ def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses) 
     if isinstance(command, EndSession):
         assert refused(client.ask(command)) == "ConfigurationError"
     else:
-        reply = log.executors[0].read(Entry(9, -1, (), encode_message(command)))
+        reply = log.machines[0].read(Entry(9, -1, (), encode_message(command)))
         assert reply is not None
         assert refused(reply) == "ConfigurationError"
