@@ -532,7 +532,7 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
             info: ObjectInfo = client.call(msgspec.structs.replace(command, spares=spares))
             return info
         except OtherPython as error:
-            missing = _own_versions([error.place])
+            missing = _own_versions([error.full_name])
             if missing.keys() <= spares.keys():
                 raise
             spares.update(missing)

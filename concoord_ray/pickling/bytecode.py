@@ -56,10 +56,11 @@ def imported_by(code: CodeType) -> Iterator[str]:
 
 
 def changed_by(code: CodeType) -> Iterator[str]:
-    """Yield the globals, and attributes of objects other than ``self``, that code sets or whose contents it changes.
+    """Yield the names of the shared variables that a function assigns to, or whose contents it changes.
 
-    Such variables look like constants, but are counters, registers or caches. They are found in the bytecode, by name
-    alone.
+    For ``Stock.sold += 1`` that is "sold", and for ``CACHE[key] = value`` it is "CACHE". Such variables look like
+    constants, but are counters, registries or caches, so their values must not be part of a class's version. Attributes
+    that are set on ``self`` or on another local variable are left out. The search knows only names, not objects.
     """
     for each in nested_code(code):
         yield from _changed_in(list(dis.get_instructions(each)))
@@ -79,18 +80,22 @@ def _changed_in(steps: list[dis.Instruction]) -> Iterator[str]:
 
 
 def _is_object(step: dis.Instruction) -> bool:
-    """Return whether the step loads a variable with an object, not the class that a class method receives."""
+    """Return whether an instruction loads a local variable, other than the class that a class method receives."""
     name = step.argval[-1] if isinstance(step.argval, tuple) else step.argval  # Python 3.13 may load two at once.
     return step.opname.startswith("LOAD_FAST") and name not in ("cls", "klass")
 
 
 def _shared(step: dis.Instruction) -> Iterator[str]:
+    """Yield the name that an instruction loads, unless it is a local variable."""
     if step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_DEREF"):
         yield step.argval
 
 
 def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
-    """Return the index of the step that loads what the step at ``index`` changes, below ``skipped`` operands."""
+    """Return the index of the instruction that loads the object which the instruction at ``index`` changes.
+
+    ``skipped`` operands lie above that object on the stack, such as the key in ``x[key] = value``.
+    """
     if steps[index - 1].opname in _SWAPS:  # As in ``x.y += 1``: the new value lies above the object.
         while steps[index - 1].opname in _SWAPS:
             index -= 1

@@ -1,19 +1,7 @@
-"""Digests, by which replicas notice that they have diverged, and repair the minority.
+"""Compute the digest of any Python value: 16 bytes that are equal for equal values, in every process.
 
-Every replica sends digests of its replies and state to the leader, which compares them. A replica that a majority of
-all replicas contradicts restores a snapshot of the majority; a contradicted leader steps down first. Without a majority
-the objects that differ are quarantined, and all take over the state of the leader, whose replies the callers have seen.
-
-A ``DigestReport`` has a replica's digests at one slot: of the replies since the last report, by object
-and method; of each object; and of the rest (sessions, fencing tokens, time). Replicas that executed the same log have
-equal reports. Where they differ, ``compare`` says which replicas are wrong, which methods' replies differ, and
-which objects' states do.
-
-A replica is wrong if it differs from a strict majority of **all** replicas, not only of those that have reported: the
-others could still outvote these.
-
-What ``ReplyDigests`` has gathered since the last report is part of the replicated state: a replica restored from a
-snapshot between two reports has to continue from there.
+Replicas compare the digests of their objects and replies to notice that they have diverged. The version of a class is a
+digest too. A digest has a budget, so a large value is sampled.
 """
 
 from __future__ import annotations
@@ -32,15 +20,16 @@ from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.introspection import identity, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
 
-#: Characters of a text that cost as much as one node.
-NODE_LENGTH = 64
-#: Objects that are nested deeper count by their type.
+#: The number of characters of a text that cost one unit of the budget.
+CHARACTERS_PER_UNIT = 64
+#: Objects that are nested more deeply contribute only their type.
 MAX_DEPTH = 100
-#: A set has no order, so it cannot be sampled. It counts as a whole if it fits into the room that is left (for a set of
-#: plain values: into this multiple of the room), else by its size.
+#: A set has no order, so it cannot be sampled. It is digested whole if it fits into the remaining budget, and otherwise
+#: contributes only its size. A set of plain values may exceed the budget by this factor.
 SET_FACTOR = 16
-#: A dict or deque is sampled among so many of its newest entries. To skip an entry writes to its reference count, which
-#: copies a page that the standby shares: a million entries would pause all calls for up to a second.
+#: A dict or deque is sampled among this many of its newest entries. Skipping an entry writes to its reference count,
+#: which copies a memory page that is shared with the standby process. Skipping a million entries would pause all calls
+#: for up to a second.
 REACH = 10_000
 
 PLAIN = frozenset(map(identity, PLAIN_TYPES))
@@ -56,30 +45,32 @@ _T = TypeVar("_T")
 
 
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
-    """Return 16 bytes: equal for equal graphs, different for others, unless they differ only in what was not sampled.
+    """Return 16 bytes that are equal for equal values, and differ for others unless the difference was not sampled.
 
-    ``budget`` is the number of nodes to look at; a value is one node, and so are 64 characters of a text. ``seed`` must
-    be the same on all replicas. ``instead`` may return parts for an object to count by, else None. Raises MemoryError
-    if this process has no memory left.
+    ``budget`` limits the work. Each value costs one unit, and so do every 64 characters of a text. ``seed`` chooses the
+    sample, and must be the same on all replicas. ``instead`` may return a list of values to digest in place of an
+    object, or else None. Raises MemoryError if this process has no memory left.
 
-    Pickles cannot be compared: equal values pickle to different bytes. So the graph is walked as a tree, and an object
-    counts by the name of its type and by what a snapshot keeps of it:
+    Pickles cannot be compared, because equal values can pickle to different bytes. So the value is walked as a tree.
+    Each object contributes the name of its type, and the state that a snapshot would save of it:
 
-    - The order of sequences and dicts counts, that of sets and attributes does not. Floats count by their bits.
-    - Classes, functions and modules count by name, and what cannot be pickled (a generator, a lock) by its type.
-    - Sharing does not count: a replica that executed the log may share a constant of the code with its state, where one
-      that was restored from a snapshot has a copy.
+    - The order of sequences and dicts matters. The order of sets and attributes does not. Floats are compared bit by
+      bit.
+    - Classes, functions and modules contribute their names. An unpicklable object, such as a lock, contributes its
+      type.
+    - It does not matter whether two references lead to one object or to equal copies. A replica that executed the log
+      may share a constant between its code and its state, where a replica restored from a snapshot has a copy.
 
-    The only methods of users that run are those that pickle calls, such as ``__getstate__``. If one raises, its object
-    counts by its type.
+    The only user code that runs is the code that pickle would call, such as ``__getstate__``. If it raises, the object
+    contributes only its type.
 
-    A graph with more nodes than the budget is sampled: an object counts by its size and by as many parts as there is
-    room for, beginning at a place that the seed chooses.
+    A container that exceeds the budget contributes its size and as many entries as the budget allows. The seed chooses
+    the first of these entries.
     """
     walk = _Walk(seed, instead)
     try:
         walk.add(value, max(1, budget))
-    except BaseException as error:  # A user's metaclass raised: only that counts, since sets come in any order.
+    except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
         if is_out_of_memory(error):
             raise
         walk.tokens = [encode_plain(type_name(type(error)))]
@@ -87,7 +78,7 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
 
 
 def spread(seed: int, salt: int, size: int) -> int:
-    """Return a position below ``size``. Seeds that grow by any step reach all positions evenly. (SplitMix64.)"""
+    """Return a pseudo-random position below ``size``. Evenly spaced seeds cover all positions evenly (SplitMix64)."""
     mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
@@ -110,7 +101,8 @@ def _queued(value: Any, start: int, stop: int) -> list[Any]:
     return list(islice(entries, start, stop))
 
 
-#: Functions that return the length, and the entries from one position to another: the newest first beyond ``REACH``.
+#: For each container: a function that returns its length, and one that returns its entries between two positions. A
+#: dict or deque with more than ``REACH`` entries is read from its newest entry backwards.
 _CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], list[Any]]]] = {
     "list": (list.__len__, lambda value, start, stop: list.__getitem__(value, slice(start, stop))),
     "tuple": (tuple.__len__, lambda value, start, stop: list(tuple.__getitem__(value, slice(start, stop)))),
@@ -125,7 +117,7 @@ _SETS: dict[str, Any] = {"set": set, "frozenset": frozenset}
 _ARRAYS: dict[str, Callable[[Any], Any]] = {
     "numpy.ndarray": lambda array: array.flat,
     "torch.Tensor": lambda tensor: tensor.detach().flatten(),
-    # These pickle what a read has cached, too.
+    # The pickles of these types include caches, which a read may have filled on one replica only.
     "numpy.ma.MaskedArray": lambda array: array.data.flat,
     "pandas._libs.arrays.NDArrayBacked": lambda array: array._ndarray.flat,
 }
@@ -148,7 +140,7 @@ def _kind_of(cls: type, name: str) -> _TypeInfo:
     reducers = {identity(each): reducer for each, reducer in copyreg.dispatch_table.items()}
     reduce = reducers.get(identity(cls), lambda value: value.__reduce_ex__(4))
     if hasattr(cls, "__next__") and cls.__module__ in _ITERATORS:
-        name, reduce = "iterator", lambda _: ""  # A restored one may have another type.
+        name, reduce = "iterator", lambda _: ""  # A restored iterator may have another type.
     members = chain.from_iterable(own.items() for _, own in bases)
     return _TypeInfo(
         _MARK + encode_plain(name),
@@ -164,7 +156,7 @@ _BUILTIN = {identity(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple
 
 
 def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
-    """Return names and values in the order of the names; a state of another form as it is."""
+    """Return the names and values in a pickled state, sorted by name. A state of another form stays whole."""
     if state is None:
         return []
     if type(state) is tuple and len(state) == 2 and type(state[1]) is dict:  # Attributes and slots.
@@ -186,11 +178,12 @@ def _plain(value: Any) -> bytes:
 
 
 def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
+    """Return whether all values are of the types with these identities."""
     return types.issuperset(map(identity, map(type, values)))
 
 
 class _Walk:
-    """One walk over one graph."""
+    """Walks over one value, and collects the *tokens*: the byte strings that are hashed to make the digest."""
 
     def __init__(self, seed: int, instead: Instead) -> None:
         self.tokens: list[bytes] = []
@@ -200,15 +193,15 @@ class _Walk:
         #: The depth of each object that is being walked.
         self._open: dict[int, int] = {}
 
-    def add(self, value: Any, room: int) -> int:
-        """Add the tokens of a value. Returns the nodes that it took: at most ``room``, which is at least one."""
+    def add(self, value: Any, budget: int) -> int:
+        """Add the tokens of a value. Return the cost, which is at most ``budget``. The budget must be at least 1."""
         if identity(type(value)) in PLAIN:
-            return self._add_plain(value, room)
+            return self._add_plain(value, budget)
         at, depth = identity(value), len(self._open)
         if at in self._open:  # A cycle.
             self.tokens.append(_MARK + b"^" + encode_plain(depth - self._open[at]))
             return 1
-        cls, left = type(value), room - 1
+        cls, left = type(value), budget - 1
         kind = self._kinds.get(identity(cls))
         if kind is None:
             (name,) = self._instead(cls) or (type_name(cls),)
@@ -228,10 +221,10 @@ class _Walk:
             if is_container:
                 left -= self._add_entries(kind.base, value, left)
         del self._open[at]
-        return room - left
+        return budget - left
 
-    def _state(self, value: Any, kind: _TypeInfo, room: int) -> list[Any]:
-        """Return what a snapshot keeps of an object, but for the entries of a container."""
+    def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
+        """Return the state that a snapshot would save of an object, except for the entries of a container."""
         cls = type(value)
         try:
             if issubclass(cls, type):
@@ -244,7 +237,7 @@ class _Walk:
                 return [value._name_ or value._value_]
             if kind.base in _ARRAYS:
                 items = _ARRAYS[kind.base](value)
-                sample = self._sample(len(items), room, lambda start, stop: items[start:stop].tolist())
+                sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())
                 return [str(value.dtype), *value.shape, sample]
             if kind.base in _KNOWN:  # Python 3.10 has no object.__getstate__.
                 return _attributes(getattr(cls, "__getstate__", vars)(value), kind)
@@ -259,66 +252,66 @@ class _Walk:
                 raise
             return []
 
-    def _sample(self, size: int, room: int, cut: Callable[[int, int], Any]) -> Any:
-        """Return as many of ``size`` entries as there is room for. After the last one follows the first."""
+    def _sample(self, size: int, budget: int, cut: Callable[[int, int], Any]) -> Any:
+        """Return ``budget`` consecutive entries out of ``size``, wrapping around. The seed chooses the first."""
         start = spread(self._seed, len(self.tokens), size)
-        return cut(start, start + room) + cut(0, max(0, min(start, start + room - size)))
+        return cut(start, start + budget) + cut(0, max(0, min(start, start + budget - size)))
 
-    def _add_plain(self, value: Any, room: int) -> int:
+    def _add_plain(self, value: Any, budget: int) -> int:
         cost = 1
-        if identity(type(value)) in _TEXTS and len(value) > NODE_LENGTH:
-            cost = min(room, 1 + len(value) // NODE_LENGTH)
-            if len(value) > cost * NODE_LENGTH:
+        if identity(type(value)) in _TEXTS and len(value) > CHARACTERS_PER_UNIT:
+            cost = min(budget, 1 + len(value) // CHARACTERS_PER_UNIT)
+            if len(value) > cost * CHARACTERS_PER_UNIT:
                 self.tokens.append(encode_plain(len(value)))
-                value = self._sample(len(value), cost * NODE_LENGTH, lambda start, stop: value[start:stop])
+                value = self._sample(len(value), cost * CHARACTERS_PER_UNIT, lambda start, stop: value[start:stop])
         self.tokens.append(_plain(value))
         return cost
 
-    def _add_entries(self, base: str, value: Any, room: int) -> int:
+    def _add_entries(self, base: str, value: Any, budget: int) -> int:
         if base in _SETS:
-            return self._add_set(_SETS[base].__len__(value), _SETS[base].__iter__(value), room)
+            return self._add_set(_SETS[base].__len__(value), _SETS[base].__iter__(value), budget)
         measure, cut = _CONTAINERS[base]
         size = measure(value)
         if base == "collections.OrderedDict":  # Iterating in its order hashes the keys.
             keys = chain.from_iterable(key if type(key) is tuple else (key,) for key in dict.keys(value))
-            if size > SET_FACTOR * room or not _are(PLAIN, keys):
-                return self._add_set(size, iter(dict.items(value)), room)
+            if size > SET_FACTOR * budget or not _are(PLAIN, keys):
+                return self._add_set(size, iter(dict.items(value)), budget)
         self.tokens.append(encode_plain(size))
-        reach = size if base in ("list", "tuple") else min(size, max(room, REACH))
-        parts = self._sample(reach, room, functools.partial(cut, value))[:room]
+        reach = size if base in ("list", "tuple") else min(size, max(budget, REACH))
+        parts = self._sample(reach, budget, functools.partial(cut, value))[:budget]
         if _are(_NUMBERS, parts):
             self.tokens += map(_plain, parts)
             return len(parts)
-        left = room
+        left = budget
         for later, part in zip(reversed(range(len(parts))), parts, strict=True):
             if not left:
                 break
-            left -= self.add(part, max(1, left // 2, left - later))  # If there is room for all, all count.
-        return room - left
+            left -= self.add(part, max(1, left // 2, left - later))  # If the budget suffices, no entry is left out.
+        return budget - left
 
-    def _add_set(self, size: int, elements: Iterable[Any], room: int) -> int:
-        """Add elements that come in another order on each replica."""
+    def _add_set(self, size: int, elements: Iterable[Any], budget: int) -> int:
+        """Add elements whose order differs between replicas, by sorting their tokens. Return the cost."""
         self.tokens.append(encode_plain(size))
-        found = list(elements) if size <= SET_FACTOR * room else []
+        found = list(elements) if size <= SET_FACTOR * budget else []
         if _are(PLAIN, found):
             self.tokens += sorted(map(_plain, found))
-            return min(len(found), room)
-        if size > room:
+            return min(len(found), budget)
+        if size > budget:
             return 0
         start, cost, added = len(self.tokens), 0, []
         for element in found:
-            cost += self.add(element, room // size)
+            cost += self.add(element, budget // size)
             added.append(b"".join(self.tokens[start:]))
             del self.tokens[start:]
         self.tokens += sorted(added)
         return cost
 
 
-# Reports, and their comparison.
+# Choosing the objects to digest.
 
 
 def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
-    """Return at most ``limit`` objects, different ones for each seed, so that all have their turn before long."""
+    """Return at most ``limit`` of the objects. Each seed selects others, so that all are selected before long."""
     if len(objects) <= limit:
         return list(objects)
     start = spread(seed, 0, len(objects))

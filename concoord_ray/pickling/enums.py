@@ -1,7 +1,8 @@
-"""Pickling of enums that are sent by value, and of their members.
+"""Pickle enums that are sent by value, and their members.
 
-Enums are open, as in Protocol Buffers: a member that the reader's version of the enum lacks keeps its name and value,
-equals only itself, and is an ordinary member again for a reader that has it. Iteration does not show it.
+Enums are open, as in Protocol Buffers. Say that release 2 adds ``Colour.PINK``, and release 1 reads it. It gets a
+member with that name and value, which equals only itself, and which iteration over ``Colour`` does not show. When
+release 1 passes the member on to release 2, it is the ordinary ``Colour.PINK`` again.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from typing import Any
 
 from concoord_ray.protocol.tags import stored
 
-#: The attribute of an enum that has the members of its other versions, by name.
+#: The attribute in which an enum caches the members that only its other versions have, by name.
 _UNKNOWN = "__concoord_unknown__"
-#: In the state of an enum, by name: the attributes that its members have of their own.
+#: The key in an enum's pickled state under which the attributes of its members are stored, by member name.
 _ATTRIBUTES = ""
 
 
 def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, Any]) -> tuple[tuple[Any, ...], Any]:
-    """Complete what cloudpickle pickles of an enum: the arguments of ``make_enum``, and the state for ``fill_enum``.
+    """Complete cloudpickle's pickle of an enum. Return the arguments for ``make_enum`` and the state for ``fill_enum``.
 
-    cloudpickle makes the members anew, from their values alone. So aliases and the names of combined flags are lost,
-    and whatever a ``__new__`` or ``__init__`` of the enum gives its members. Here each comes as what it is.
+    cloudpickle creates the members from their values alone. That loses aliases, the names of combined flags, and the
+    attributes that the enum's ``__new__`` or ``__init__`` gave to its members. This function adds them.
     """
     members = cls.__members__
     own = {
@@ -38,7 +39,7 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
 
 
 def _data_of(member: enum.Enum) -> tuple[Any, ...]:
-    """Return the arguments that make a member's value, if the enum is also an int, a str or the like."""
+    """Return the arguments that create the int, str or other value that a member of a mixed-in enum also is."""
     cls: Any = type(member)
     kind = cls._member_type_
     if hasattr(kind, "__getnewargs__"):
@@ -49,7 +50,7 @@ def _data_of(member: enum.Enum) -> tuple[Any, ...]:
 def make_enum(
     bases: tuple[Any, ...], name: str, qualname: str, values: dict[str, Any], module: str, _: None, data: dict[str, Any]
 ) -> type[enum.Enum]:
-    """Make an enum that has its members, and nothing else yet."""
+    """Create an enum with its members, but without methods or other attributes yet."""
     waiting = deque(values)
 
     def new(cls: Any, *_: Any) -> Any:
@@ -71,14 +72,14 @@ def make_enum(
 
 
 def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Give the members of a class their attributes, if it is an enum; the rest of its state is left."""
+    """Give the members of an enum their attributes, and return the rest of the class's state. Works for any class."""
     for name, attributes in state.get(_ATTRIBUTES, {}).items():
         vars(cls[name]).update(attributes)
     return {name: value for name, value in state.items() if name != _ATTRIBUTES}
 
 
 def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
-    """Return how to pickle a member of an enum that has members of these names."""
+    """Return how to pickle a member of an enum. ``names`` are the names of all members of that enum."""
     cls, value = type(member), member._value_
     if "_sent_" in vars(member):
         return member_of, (cls, *member._sent_)
@@ -93,10 +94,11 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
 
 @stored("member_of")
 def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
-    """Return the member of ``cls`` for one of another version of it, whose members had these ``names``.
+    """Return the member of ``cls`` that corresponds to a member of the writer's version of the enum.
 
-    ``parts`` has the member's name and value, or those of each flag in it. Names count first, since ``auto()``
-    renumbers. A member was renamed if its value has a name that the writer lacked.
+    ``parts`` has the name and value of the writer's member, or of each single flag in it. ``names`` are the names of
+    all the writer's members. Members are matched by name first, because ``auto()`` renumbers them. Failing that, a
+    member with the same value is taken as renamed, if the writer did not know its name.
     """
     members = cls.__members__
     known = []

@@ -14,14 +14,15 @@ from concoord_ray.pickling.values import builtin_base, decode, encode, rebuild_e
 from concoord_ray.runtime.introspection import ADDRESS, said
 from concoord_ray.runtime.limits import is_out_of_memory
 
-#: These read and set the attributes themselves, past whatever a user's class puts in their place.
+#: These descriptors read and set an exception's attributes directly, even if a user's class overrides them.
 _ARGS: Any = vars(BaseException)["args"]
 _DICT: Any = vars(BaseException)["__dict__"]
 _CAUSE: Any = vars(BaseException)["__cause__"]
 _QUALNAME: Any = vars(type)["__qualname__"]
-#: Attributes that are not sent: the object of an AttributeError; and ``__suppress_context__``, which the caller sets
-#: with ``__cause__``, and which a MemoryError, being reused by Python, may keep from its last use.
-_NOT_TOLD = frozenset({"obj", "__suppress_context__"})
+#: Attributes that are not sent. ``obj`` is the whole object on which an AttributeError was raised.
+#: ``__suppress_context__`` is set by the caller anyway, and may differ between replicas because Python reuses its
+#: MemoryError instances.
+_NOT_SENT = frozenset({"obj", "__suppress_context__"})
 
 
 class RemoteTraceback(Exception):
@@ -38,13 +39,13 @@ class RemoteTraceback(Exception):
 def encode_exception(error: BaseException) -> bytes:
     """Encode an exception with the text of its traceback, leaving out what cannot be pickled.
 
-    No user code in an exception's class can stop the log from being applied. Its ``__init__`` is not called, and its
-    ``args`` and ``__dict__`` are read past whatever overrides them. If that does not suffice, less is sent: the
-    ``repr`` of what cannot be pickled, or a RuntimeError with the exception's text. The bytes contain no memory
-    address, so that every replica gives the same answer.
+    User code in the exception's class must not stop the log from being applied. So its ``__init__`` is not called, and
+    its ``args`` and ``__dict__`` are read directly, even if the class overrides them. There are three attempts: the
+    whole exception; the exception with a ``repr`` for each value that cannot be pickled; and a RuntimeError with the
+    exception's text. Memory addresses are removed from the texts, so that every replica gives the same answer.
     """
     text = _traceback_of(error)
-    for attempt in (_whole, _shown, _said):
+    for attempt in (_whole, _with_reprs, _text_only):
         try:
             return _pack(encode(attempt(error)), text)
         except BaseException as another:  # User code may raise anything. The next attempt uses less of it.
@@ -54,13 +55,14 @@ def encode_exception(error: BaseException) -> bytes:
 
 
 def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseException:
-    """Decode an exception of the caller's own type, with its message and attributes, whatever its ``__init__`` takes.
+    """Decode an exception as an instance of the caller's own class, with its message and attributes.
 
-    If its class is missing or does not work here, the result is a RuntimeError with the exception's text.
+    The class's ``__init__`` is not called. If the class is missing or does not work in this process, the result is a
+    RuntimeError with the exception's text.
     """
     encoded, text = msgspec.msgpack.decode(data, type=tuple[bytes, str])
     try:
-        error = _made_again(*decode(encoded, resolve))
+        error = _rebuilt(*decode(encoded, resolve))
     except (Exception, SystemExit, GeneratorExit) as another:
         last = text.rstrip().rpartition("\n")[2]
         error = RuntimeError(f"{last} (its class does not work here: {type(another).__name__}: {said(another)})")
@@ -77,12 +79,12 @@ def _whole(error: BaseException) -> tuple[Any, Any, Any]:
     return type(error), _ARGS.__get__(error), {**_builtin_state(error), **_DICT.__get__(error)}
 
 
-def _shown(error: BaseException) -> tuple[Any, Any, Any]:
+def _with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
     cls, args, state = _whole(error)
     return cls, tuple(map(_or_repr, args)), {name: _or_repr(value) for name, value in state.items()}
 
 
-def _said(error: BaseException) -> tuple[Any, Any, Any]:
+def _text_only(error: BaseException) -> tuple[Any, Any, Any]:
     return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {said(error)}",), {}
 
 
@@ -91,7 +93,7 @@ def _builtin_state(error: BaseException) -> dict[str, Any]:
     state = {}
     for base in type(error).__mro__:
         for name, member in vars(base).items() if base.__module__ == "builtins" else ():
-            if isinstance(member, MemberDescriptorType) and name not in _NOT_TOLD:
+            if isinstance(member, MemberDescriptorType) and name not in _NOT_SENT:
                 state[name] = member.__get__(error)
     return {name: value for name, value in state.items() if value is not None}
 
@@ -126,15 +128,15 @@ def _pack(encoded: bytes, text: str) -> bytes:
     return msgspec.msgpack.encode((encoded, printable))
 
 
-def _made_again(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
+def _rebuilt(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
     builtin = builtin_base(cls)
     error = rebuild_error(cls, args)
     _ARGS.__set__(error, args)
-    for name, kept in state.items():
+    for name, value in state.items():
         member = getattr(builtin, name, None)
         if isinstance(member, MemberDescriptorType):
             with contextlib.suppress(AttributeError, TypeError):  # A constant that ``args`` has set already.
-                member.__set__(error, kept)
+                member.__set__(error, value)
         else:
-            _DICT.__get__(error)[name] = kept
+            _DICT.__get__(error)[name] = value
     return error

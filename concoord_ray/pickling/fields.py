@@ -1,4 +1,8 @@
-"""Conversion of values between versions of a class that have different fields (``classes.fields_of``)."""
+"""Convert values between two versions of a class that have different fields (see ``versions.fields_of``).
+
+If release 2 adds ``region: str = "eu"`` to ``Key``, then its ``Key("tea")`` converts to the old class, and back. Its
+``Key("tea", "us")`` does not, because it would then equal ``Key("tea")``.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,13 @@ from concoord_ray.pickling.versions import fields_of, sent_version
 _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
 
 
-def has_fixed_places(cls: type) -> bool:
-    """Return whether a class keeps its fields in a tuple or in slots."""
+def has_fixed_layout(cls: type) -> bool:
+    """Return whether instances of a class store their fields in a tuple or in slots, and not in a ``__dict__``."""
     return issubclass(cls, tuple) or any(vars(base).get("__slots__") for base in cls.__mro__)
 
 
 def known_fields(cls: type) -> tuple[str, ...]:
-    """Return ``fields_of`` a class, computed once; also of one that was received and has no attributes yet."""
+    """Return ``fields_of(cls)``, cached. This also works for a class that is still being unpickled."""
     version = sent_version(cls)
     if version is not None:
         return version.fields
@@ -27,7 +31,11 @@ def known_fields(cls: type) -> tuple[str, ...]:
 
 
 def as_instance_of(cls: Any, value: Any) -> Any:
-    """Return a value with another class; None if a field that only one of the classes has is not at its default."""
+    """Return a value as an instance of ``cls``, which is another version of its class. The value itself may be reused.
+
+    Return None if the value does not fit: either ``cls`` lacks a field that is not at its default, or ``cls`` has
+    another field that has no default.
+    """
     theirs, ours, defaults = known_fields(type(value)), known_fields(cls), defaults_of(type(value))
     given = {
         **getattr(value, "__dict__", {}),
@@ -41,12 +49,12 @@ def as_instance_of(cls: Any, value: Any) -> Any:
         return None
     if issubclass(cls, tuple):
         return tuple.__new__(cls, (attributes[name] for name in ours))
-    if has_fixed_places(cls) or has_fixed_places(type(value)):
+    if has_fixed_layout(cls) or has_fixed_layout(type(value)):
         value = object.__new__(cls)
     else:
         object.__setattr__(value, "__class__", cls)
     for name, attribute in attributes.items():
-        if name in ours or name not in theirs or not has_fixed_places(cls):
+        if name in ours or name not in theirs or not has_fixed_layout(cls):
             object.__setattr__(value, name, attribute)
     return value
 
@@ -56,7 +64,7 @@ def _is_same(given: Any, default: Any) -> bool:
 
 
 def defaults_of(cls: Any) -> dict[str, Any]:
-    """Return the defaults of a class's fields. Of factories only those count that are certainly deterministic."""
+    """Return the defaults of a class's fields. Only builtin containers are used as factories: others may be random."""
     if issubclass(cls, tuple):
         return dict(getattr(cls, "_field_defaults", {}))
     defaults = {}
@@ -71,7 +79,7 @@ def defaults_of(cls: Any) -> dict[str, Any]:
 
 
 def with_defaults(value: Any) -> Any:
-    """Set the fields of a dataclass's instance that its earlier version lacked to their defaults."""
+    """Give an instance of a dataclass the default of each field that the instance lacks, and return the instance."""
     if hasattr(type(value), "__dataclass_fields__"):
         for name, default in defaults_of(type(value)).items():
             if not hasattr(value, name):

@@ -1,16 +1,18 @@
-"""Which class is this? Within a group of objects, a class is its module and qualified name.
+"""Decide which class a replica uses for a class that arrives in a pickle.
 
-A value that arrives becomes an instance of the first class of its name that can hold it: the one that the called
-object's code uses, else the one that its group got first. Only ``upgrade`` changes that. So a key is found whichever
-release sends it, and two teams' ``__main__.Key`` never meet. A class that was defined in a function has no such name,
-and is known by its version.
+Say that release 1 has stored a ``shop.Key`` in a map, and release 2 looks it up with its own, edited ``shop.Key``. The
+lookup must find the entry. So within a group of objects, a class is identified by its **full name**: its module and
+qualified name. An arriving value becomes an instance of the group's class of that name. If the called object's code
+uses such a class, that is the one. Otherwise it is the first version that the group received. Only an upgrade changes
+this choice. Each group chooses for itself, so the ``__main__.Key`` of two teams never meet. A class that was defined in
+a function has no full name, and is identified by its version.
 
-A class can hold a value of another version if the fields that only one of them has are at their defaults. Otherwise
-different values would compare equal. So such a value keeps its own class if the group only stores it, and is refused if
-the object's code uses the class.
+A value **fits** into another version of its class if all fields that only one version has are at their defaults.
+Otherwise different values would compare equal after the conversion. A value that does not fit keeps its own version of
+the class if the group only stores it. It is refused if the object's code uses the class.
 
-Groups that have the same version of a class share the class object. cloudpickle would share it with the whole process,
-and redefine it whenever it comes again.
+Groups that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
+process, and would reset its attributes whenever the class arrived again.
 """
 
 from __future__ import annotations
@@ -45,13 +47,13 @@ from concoord_ray.pickling.values import (
 from concoord_ray.pickling.versions import Version, sent_version, set_version
 from concoord_ray.protocol.tags import PACKAGE
 
-#: Classes by ``Version.place``.
+#: Classes by ``Version.full_name``.
 Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
 
 
 class ClassTable:
-    """Resolves the classes in pickles for one group. It changes nothing that it was given, so reads can use it."""
+    """Resolves the classes in pickles for one group. It changes none of its arguments, so reads can use it."""
 
     def __init__(
         self,
@@ -61,22 +63,25 @@ class ClassTable:
         *,
         replaces: bool = False,
     ) -> None:
-        """``by_id`` has the executor's classes; ``names`` those of the group, first the ones of the object's own code.
+        """``by_id`` has all loaded classes of the state machine, by the id of their version.
 
-        ``installed`` are the packages whose classes the group has imported. With ``replaces``, as in an upgrade, the
-        first class of a name is used whatever its fields are.
+        ``names`` has the group's classes, in order of preference; the first mapping is for the called object's own
+        code. ``installed`` lists the packages from which the group has imported classes. With ``replaces``, as in an
+        upgrade, the preferred class of a name is used whatever its fields are.
         """
         self._by_id = by_id
         self._names = names
         self._installed = installed
         self._replaces = replaces
-        #: The classes that were used instead of installed ones.
+        #: The classes of the group that were used where the pickle names an installed class.
         self.replacements: list[type] = []
-        #: The classes that were sent by value, as they were resolved, by id; and the packages of imported ones.
+        #: The classes that arrived by value and were not replaced by one of the group's, by the id of their version.
         self.received: dict[Any, Any] = {}
+        #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
         self._empty: set[type] = set()
-        #: The group's classes of each name that has arrived with other fields than the first of them.
+        #: For each class that arrived with other fields than the group's preferred one: the group's classes of that
+        #: name.
         self._edited: dict[str, list[type]] = {}
 
     def makers(self) -> Makers:
@@ -89,7 +94,7 @@ class ClassTable:
         }
 
     def classes(self) -> list[type]:
-        """Return the classes that have arrived by value, and that the group has under no name."""
+        """Return the classes that have arrived by value and were not replaced by one of the group's classes."""
         return [each for each in self.received.values() if issubclass(type(each), type)]
 
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
@@ -107,7 +112,7 @@ class ClassTable:
             return plain
 
         def fill(argument: Any) -> Any:
-            return self.load(values[argument.place], resolve) if isinstance(argument, Placeholder) else argument
+            return self.load(values[argument.position], resolve) if isinstance(argument, Placeholder) else argument
 
         decoded = self.load(data, resolve)
         args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})
@@ -116,27 +121,27 @@ class ClassTable:
         return args, kwargs
 
     def _import(self, module: str, name: str) -> Any:
-        place = f"{module}:{name}"
+        full_name = f"{module}:{name}"
         for names in self._names:
-            if place in names:
-                self.replacements.append(names[place])
-                return names[place]
+            if full_name in names:
+                self.replacements.append(names[full_name])
+                return names[full_name]
         found = imported(module, name)
         if is_of_library(module) and issubclass(type(found), type):
             self.imported[package_of(module)] = None
         return found
 
-    def _named(self, place: str) -> list[Any]:
-        """Return the group's classes of a name."""
-        named = [names[place] for names in self._names if place in names]
-        return [imported(*place.split(":"))] if not named and package_of(place) in self._installed else named
+    def _named(self, full_name: str) -> list[Any]:
+        """Return the group's classes with a full name, in order of preference."""
+        named = [names[full_name] for names in self._names if full_name in names]
+        return [imported(*full_name.split(":"))] if not named and package_of(full_name) in self._installed else named
 
     def _known(self, version: Version) -> Any:
-        """Return the class to use for a version, None if it has to be defined."""
-        named = self._named(version.place)
+        """Return the existing class to use for a version, or None if the class has to be created."""
+        named = self._named(version.full_name)
         known = next((each for each in named if self._replaces or version.fields == known_fields(each)), None)
         if named and known is not named[0]:
-            self._edited[version.place] = named
+            self._edited[version.full_name] = named
         if known is None:
             id_ = self._linked(version).id
             known = self.received.get(id_, self._by_id.get(id_))
@@ -145,12 +150,16 @@ class ClassTable:
         return known
 
     def _linked(self, version: Version) -> Version:
-        """Return the version of a class whose code uses the group's classes instead of those that it was sent with."""
+        """Return the version that an arriving class has in this group.
+
+        If ``Order`` uses ``Key``, and the group has another version of ``Key``, then ``Order`` is linked to the group's
+        ``Key``. That makes it another class than the one that was sent, so it gets another id.
+        """
         uses = []
-        for place, sent in version.uses if self._names else ():
-            named = self._named(place)
-            uses.append((place, (sent_version(named[0]) or Version(b"installed", "")).id if named else sent))
-        others = [id_ for place, id_ in uses if (place, id_) not in version.uses]
+        for full_name, sent in version.uses if self._names else ():
+            named = self._named(full_name)
+            uses.append((full_name, (sent_version(named[0]) or Version(b"installed", "")).id if named else sent))
+        others = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
         if not others:
             return version
         id_ = hashlib.blake2b(b"".join([version.id, *others]), digest_size=16).digest()
@@ -169,7 +178,7 @@ class ClassTable:
         return known
 
     def _fill(self, cls: type, state: Any) -> type:
-        """Give a new class its attributes. A known one stays as it is: its attributes may be state by now."""
+        """Give a new class its attributes. An existing class is left alone, since methods may have changed them."""
         if cls in self._empty:
             self._empty.discard(cls)
             members, slots = state
@@ -177,19 +186,19 @@ class ClassTable:
         return cls
 
     def _converted(self, value: Any) -> Any:
-        """Return a value as an instance of the first class of its name that can hold it."""
+        """Return a value as an instance of the group's first class of that name into which it fits."""
         version = sent_version(type(value))
-        if version is None or version.place not in self._edited:
+        if version is None or version.full_name not in self._edited:
             return value
-        named = self._edited[version.place]
-        is_used = version.place in self._names[0]
+        named = self._edited[version.full_name]
+        is_used = version.full_name in self._names[0]
         for cls in named[:1] if is_used else named:
             converted = value if cls is type(value) else as_instance_of(cls, value)
             if converted is not None:
                 return converted
         if is_used:
             raise ValueError(
-                f"The caller has another version of {version.place}, with the fields {known_fields(type(value))}, "
+                f"The caller has another version of {version.full_name}, with the fields {known_fields(type(value))}, "
                 f"and the value does not fit into the object's, with {known_fields(named[0])}. The call was not "
                 f"executed. If the caller's code is newer, give it to the object first, with concoord.upgrade."
             )
@@ -202,6 +211,6 @@ def package_of(name: str) -> str:
 
 
 def is_of_library(module: str) -> bool:
-    """Return whether a module is neither Python's nor ours."""
+    """Return whether a module belongs to neither Python, this package nor cloudpickle."""
     package = package_of(module)
     return package not in (PACKAGE, "cloudpickle") and package not in sys.stdlib_module_names

@@ -1,19 +1,23 @@
-"""Pickling of objects that share memory or variables.
+"""Pickle objects that share memory or variables, so that they still share them after a restore.
 
-Pickle keeps sharing only between references to one object. It copies what looks into another object: a view of an
-array, a ``memoryview``, ``dict.keys()``, a variable of two nested functions. After a restore, changes to one would not
-show in the other, and restored replicas would outvote those that are right. So such an object is written as a reference
-to its owner, and its place in it.
+Say that an object has ``self.row = self.table[0]``. Pickle would copy the row. On a restored replica a change of the
+table would then not show in the row, and restored replicas could outvote the replicas that are right. So a view is
+written as a reference to its *owner*, the object that owns the memory, and its offset there. Where that is not
+possible, the view is refused.
 
-- **NumPy arrays.** The array that owns the memory is written once, and is restored as the owner, with the same strides,
-  so that ``resize`` and ``reshape`` behave the same. An array on other memory, such as a mapped file, is written as a
-  copy, and refused if anything else in the state may change that memory.
-- **PyTorch tensors** share their storage. One that shares it with a NumPy array is refused.
+- **NumPy arrays.** The owner is written once, and is restored as an owner with the same strides, so that ``resize`` and
+  ``reshape`` behave as before. An array on other memory, such as a mapped file, is written as a copy. It is refused if
+  anything else in the state may change that memory.
+- **PyTorch tensors** keep sharing their storage. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
+- **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
+- A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences need
+  no help: pickle writes them as their sequence and a position.
 
-None of these packages is imported here: a process with such an object has imported its package.
+This module imports none of those packages. A process that has such an object has already imported its package.
 
-Also not kept: that two objects have one ``__dict__``, and the identity of a NaN, by which ``in`` finds it in a list.
+Two kinds of sharing are lost: a ``__dict__`` that two objects have in common, and the identity of a NaN, by which
+``in`` finds it in a list.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ _REFUSED = frozenset(
 
 
 def reducers() -> dict[Any, Reducer]:
-    """Return the reducers for one pickle, by type."""
+    """Return the reducers for builtin types that look into other objects, by type."""
     return {
         **dict.fromkeys(_REFUSED, _refuse),
         CellType: _reduce_cell,
@@ -81,23 +85,24 @@ def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
 
 
 class Memories:
-    """The reducers of one pickle for NumPy arrays, PyTorch tensors and pandas tables."""
+    """Reduces NumPy arrays, PyTorch tensors and pandas tables, and remembers which memory one pickle contains."""
 
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
-        #: An array that NumPy has unpickled may write to the bytes that it was unpickled from. These are copies of such
-        #: bytes, by their identity; all arrays on the bytes move to the copy.
+        #: An array that NumPy has unpickled may be writable although a ``bytes`` object owns its memory. All arrays on
+        #: such an object are restored on one ``bytearray`` instead. This has (bytes, bytearray) by the identity of the
+        #: bytes.
         self._copies: dict[int, tuple[bytes, bytearray]] = {}
         #: (begin, end, owner) of all memory that was written, in order and without overlaps.
         self._written: list[tuple[int, int, int]] = []
 
     def clear(self) -> None:
-        """Begin another pickle."""
+        """Forget all memory, to begin another pickle."""
         self._copies.clear()
         self._written.clear()
 
     def reducer_of(self, kind: type) -> Reducer | None:
-        """Return the reducer of a type; None if it shares no memory, or is a user's with its own ``__reduce__``."""
+        """Return the reducer for a type; None if the type shares no memory, or has a user's own ``__reduce__``."""
         names = {type_name(base) for base in kind.__mro__}
         if "torch.storage.TypedStorage" in names:
             return _reduce_typed_storage
@@ -110,13 +115,15 @@ class Memories:
         if "numpy.ndarray" not in names:
             return None
         ndarray = self._numpy.ndarray
-        says = any(getattr(kind, name) is not getattr(ndarray, name) for name in ("__reduce__", "__reduce_ex__"))
-        return None if says and not _is_numpys(kind) else self._reduce_array
+        has_own_reduce = any(
+            getattr(kind, name) is not getattr(ndarray, name) for name in ("__reduce__", "__reduce_ex__")
+        )
+        return None if has_own_reduce and not _is_numpys(kind) else self._reduce_array
 
-    def _reduce_array(self, shown: Any) -> Any:
-        """Reduce an array that owns its memory to its contents, any other to its place in the owner."""
+    def _reduce_array(self, value: Any) -> Any:
+        """Reduce an array that owns its memory to its contents, and a view to its owner and its offset there."""
         numpy = self._numpy
-        plain, owner = numpy.ndarray.view(shown, numpy.ndarray), self._owner(shown)
+        plain, owner = numpy.ndarray.view(value, numpy.ndarray), self._owner(value)
         if type(owner) is bytes:
             _, owner = self._copies.setdefault(identity(owner), (owner, bytearray(owner)))
         memory = None
@@ -125,28 +132,28 @@ class Memories:
         elif type(owner) in _BUFFERS:
             memory = numpy.frombuffer(owner, "u1")
         if memory is None or not plain.itemsize:
-            return self._reduce_alone(shown, plain)
-        attributes, may_write = getattr(shown, "__dict__", None), plain.flags.writeable
-        if owner is shown or not plain.size:
-            self._write(shown, _first(plain), plain.nbytes)
+            return self._reduce_alone(value, plain)
+        attributes, may_write = getattr(value, "__dict__", None), plain.flags.writeable
+        if owner is value or not plain.size:
+            self._record_memory(value, _start_address(plain), plain.nbytes)
             contents = memory.tolist() if plain.dtype.hasobject else pickle.PickleBuffer(memory.view("u1"))
             state = contents if plain.size else None, may_write, attributes
-            return _owning_array, (type(shown), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
-        place = _first(plain) - _first(memory)
-        made = type(shown), owner, plain.dtype, place, plain.shape, plain.strides, may_write
+            return _owning_array, (type(value), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
+        offset = _start_address(plain) - _start_address(memory)
+        made = type(value), owner, plain.dtype, offset, plain.shape, plain.strides, may_write
         return _array_view, made, attributes, None, None, _set_attributes
 
-    def _reduce_alone(self, shown: Any, plain: Any) -> Any:
+    def _reduce_alone(self, value: Any, plain: Any) -> Any:
         """Reduce an array whose owner cannot be pickled to a copy, as NumPy does."""
         if plain.flags.writeable and plain.size:
             reach = [(size - 1) * stride for size, stride in zip(plain.shape, plain.strides, strict=True)]
-            first = _first(plain) + sum(min(0, far) for far in reach)
-            self._write(shown, first, sum(map(abs, reach)) + plain.itemsize)
-        return shown.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+            first = _start_address(plain) + sum(min(0, far) for far in reach)
+            self._record_memory(value, first, sum(map(abs, reach)) + plain.itemsize)
+        return value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
-    def _owner(self, shown: Any) -> Any:
+    def _owner(self, value: Any) -> Any:
         """Return the object that owns an array's memory."""
-        owner, base = None, shown
+        owner, base = None, value
         while base is not None:
             owner = base
             if type(owner) is memoryview:
@@ -156,7 +163,7 @@ class Memories:
         return owner
 
     def _reduce_record(self, record: Any) -> Any:
-        """Reduce a record; unless it was copied, it is a view of its array."""
+        """Reduce one item of a structured array. Unless it was copied, the item is a view of that array."""
         if record.base is None:
             return record.__reduce__()
         return self._numpy.ndarray.__getitem__, (self._numpy.asarray(record), ())
@@ -164,10 +171,10 @@ class Memories:
     def _reduce_storage(self, storage: Any) -> Any:
         if storage.device.type != "cpu":
             raise TypeError(f"a tensor on the device {storage.device} cannot be in a snapshot: hold tensor.cpu()")
-        self._write(storage, storage.data_ptr(), storage.nbytes())
+        self._record_memory(storage, storage.data_ptr(), storage.nbytes())
         return _storage, (type(storage), pickle.PickleBuffer(_octets(storage)))
 
-    def _write(self, owner: Any, first: int, size: int) -> None:
+    def _record_memory(self, owner: Any, first: int, size: int) -> None:
         """Record memory that is written as part of ``owner``. Raises TypeError if it overlaps with another owner's."""
         written = self._written
         after = bisect.bisect(written, (first, 0, 0))
@@ -206,15 +213,15 @@ def _typed_storage(storage: Any, dtype: Any) -> Any:
     return sys.modules["torch"].storage.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
 
 
-def _reduce_lazy(shown: Any) -> Any:
-    """Reduce a pandas object that shares memory until it is written to: as a copy, as a restored one could not tell."""
-    make, args, *more = shown.__reduce__()
-    references = getattr(shown, "refs", None) or getattr(shown, "_references", None)
+def _reduce_lazy(value: Any) -> Any:
+    """Reduce a copy-on-write object of pandas to a copy. A restored one would not know that its memory is shared."""
+    make, args, *more = value.__reduce__()
+    references = getattr(value, "refs", None) or getattr(value, "_references", None)
     pandas = sys.modules["pandas"]
     is_lazy = int(pandas.__version__.partition(".")[0]) >= 3 or pandas.options.mode.copy_on_write is True
     if is_lazy and references is not None and references.has_reference():
         values, *others = args
-        if isinstance(values, type):  # An index: its class, and its values by name.
+        if isinstance(values, type):  # An index is reduced to its class and a dict that has its values.
             (named,) = others
             args = values, {name: each.copy() if name == "data" else each for name, each in named.items()}
         else:
@@ -234,10 +241,10 @@ def _memory(owner: Any) -> Any:
     return in_order.reshape(-1) if in_order.flags.c_contiguous else None
 
 
-def _first(plain: Any) -> int:
+def _start_address(plain: Any) -> int:
     """Return the address of an array's first item."""
-    place: int = plain.__array_interface__["data"][0]
-    return place
+    address: int = plain.__array_interface__["data"][0]
+    return address
 
 
 @stored("owning_array")
@@ -256,8 +263,8 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
     contents, may_write, attributes = state
     if isinstance(contents, list):
         memory = _memory(made)
-        for place, item in enumerate(contents):
-            memory[place] = item
+        for index, item in enumerate(contents):
+            memory[index] = item
     elif contents is not None:
         _memory(made).view("u1")[:] = sys.modules["numpy"].frombuffer(contents, "u1")
         if type(contents) is bytearray:
@@ -268,28 +275,28 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
 
 @stored("array_view")
 def _array_view(
-    kind: Any, owner: Any, dtype: Any, place: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
+    kind: Any, owner: Any, dtype: Any, offset: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
 ) -> Any:
     numpy = sys.modules["numpy"]
     if not isinstance(owner, numpy.ndarray):
-        view = numpy.ndarray.__new__(kind, shape, dtype, owner, place, strides)
+        view = numpy.ndarray.__new__(kind, shape, dtype, owner, offset, strides)
     else:
         owner_may = owner.flags.writeable
-        owner.flags.writeable = True  # A view may be written to though its owner may not.
+        owner.flags.writeable = True  # A view can be writable although its owner is not.
         memory = _memory(owner)
         if dtype.hasobject:
-            view = _view_of_objects(memory, dtype, place, shape, strides).view(kind)
+            view = _view_of_objects(memory, dtype, offset, shape, strides).view(kind)
         else:
-            view = numpy.ndarray.__new__(kind, shape, dtype, memory.view("u1"), place, strides)
+            view = numpy.ndarray.__new__(kind, shape, dtype, memory.view("u1"), offset, strides)
         owner.flags.writeable = owner_may
     if view.flags.writeable != may_write:
         view.flags.writeable = may_write
     return view
 
 
-def _view_of_objects(memory: Any, dtype: Any, place: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> Any:
+def _view_of_objects(memory: Any, dtype: Any, offset: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> Any:
     """Return a view that starts at an item or field: NumPy cannot create an array of objects from a buffer."""
-    item, within = divmod(place, memory.dtype.itemsize)
+    item, within = divmod(offset, memory.dtype.itemsize)
     for name, (of_field, begin, *_) in (memory.dtype.fields or {}).items():
         if memory.dtype != dtype and (of_field, begin) == (dtype, within):
             memory = memory[name]

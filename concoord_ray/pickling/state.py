@@ -1,10 +1,10 @@
-"""Pickling of replicated state, and the search for what cannot be pickled or unpickled.
+"""Pickle replicated state, and find the attribute that cannot be pickled or unpickled.
 
 Creating an object fails if a snapshot could not hold it (``check``). If a method later adds something unpicklable, the
-snapshot fails, and names the object.
+snapshot fails with an error that names the object and the attribute (``failure``).
 
-Not kept, as in every pickle: traceback, cause and context of an exception, and the order of a set. ``__getstate__``
-must change nothing, since not every replica takes snapshots.
+As with every pickle, a snapshot loses the order of a set, and the traceback, cause and context of an exception. A
+user's ``__getstate__`` must change nothing, since not every replica takes snapshots.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, slot_names, with_own_cells
 from concoord_ray.pickling.resolving import ClassTable
 from concoord_ray.pickling.shared_memory import Memories, reducers
@@ -34,6 +36,7 @@ _OURS = __name__.partition(".")[0] + "."
 #: Characters of a path that are shown at either end.
 _SHOWN_CHARACTERS = 100
 
+#: The methods that unpickling may call on any object.
 _RESTORING = (
     "__getattr__",
     "__getattribute__",
@@ -44,9 +47,9 @@ _RESTORING = (
     "__setattr__",
     "__setstate__",
 )
-#: Called to fill containers.
+#: The methods that unpickling calls to fill a container.
 _FILLING = ("__setitem__", "append", "extend")
-#: Called for objects that are made by calling their class.
+#: The methods that unpickling calls if it creates an object by calling its class.
 _CALLED = ("__init__", "__call__", "__prepare__")
 _IN_PYTHON = (FunctionType, classmethod, staticmethod)
 _KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
@@ -54,7 +57,7 @@ _KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec",
 
 @contextlib.contextmanager
 def without_collections() -> Iterator[None]:
-    """Disable garbage collection: a growing graph has no garbage, and searching it would take most of the time."""
+    """Disable garbage collection. Pickling makes little garbage, and searching for it would take most of the time."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -68,13 +71,13 @@ class StatePickler(CodePickler):
     """Pickles state, which may be a million objects, and keeps shared memory shared."""
 
     def __init__(self, file: Any) -> None:
-        # One dict for C code to look into: cloudpickle's ChainMap would run Python code for every object.
+        # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers()}
         self._memories = Memories()
         super().__init__(file)
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
-        """See ``CodePickler``."""
         kind = type(obj)
         if kind in self._ordinary:
             return NotImplemented
@@ -85,8 +88,9 @@ class StatePickler(CodePickler):
             self.dispatch_table[kind] = reducer
         return reduced
 
+    @override
     def _class_id(self, obj: Any, drawn: Any) -> Any:
-        """See ``CodePickler``. A class that a method has created equals no other, also if their code is the same."""
+        """Return the version of a class. A class that a method has created is unique, so it keeps its random id."""
         return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
 
 
@@ -96,7 +100,7 @@ def named(info: ObjectInfo) -> str:
 
 
 def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> SnapshotFailed:
-    """Return the error for a group that cannot be in a snapshot, which names the member at fault, or else the first."""
+    """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object."""
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
     for info, instance in objects:
@@ -113,12 +117,12 @@ def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> Snap
 
 
 class Fault(NamedTuple):
-    """Why an object cannot be in a snapshot. Equal on every replica unless ``is_depth``."""
+    """The reason why an object cannot be in a snapshot. It is the same on every replica, unless ``is_depth`` is set."""
 
     text: str
     #: Path from the object to what cannot be pickled, as in ``self.jobs[3].lock``.
     path: str = "self"
-    #: It is nested too deeply for Python's stack, of which each replica has used more or less.
+    #: The object is nested too deeply for Python's stack. That depends on how much stack the replica has in use.
     is_depth: bool = False
 
 
@@ -140,11 +144,11 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 
 @without_collections()
 def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
-    """Return why an object, without ``others``, cannot be pickled or unpickled; None if it can.
+    """Return why an object cannot be pickled or unpickled, or None if it can.
 
-    Each object is pickled alone, without the objects that it refers to, classes that were sent by value, and instances
-    of this package's classes, which can be pickled unless users put something unpicklable into them. So creating an
-    object costs the same however large the objects are that it was given.
+    The object is pickled alone. Left out are the replicated objects in ``others``, classes that were sent by value, and
+    instances of this package's classes, which can be pickled unless a user has put something unpicklable into them. So
+    the cost of creating an object does not depend on the size of the objects that it was given.
     """
     file = ChunkedBytes()
     pickler = _Excerpt(file, instance, others)
@@ -176,6 +180,7 @@ class _LimitedBytes(ChunkedBytes):
         super().__init__()
         self._limit = limit
 
+    @override
     def write(self, data: bytes | bytearray | memoryview) -> int:
         if len(self) + len(data) > self._limit:
             raise _TooLarge
@@ -188,13 +193,13 @@ class _TooLarge(Exception):
 
 @without_collections()
 def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
-    """Return the bytes that an object, without ``others``, takes in a snapshot; None if more than ``limit``."""
-    scale = _LimitedBytes(limit)
+    """Return the size of an object in a snapshot, without the objects in ``others``; None if it is above ``limit``."""
+    file = _LimitedBytes(limit)
     try:
-        _Excerpt(scale, instance, others, has_ours=True).dump(instance)
+        _Excerpt(file, instance, others, has_ours=True).dump(instance)
     except _TooLarge:
         return None
-    return len(scale)
+    return len(file)
 
 
 def is_too_deep(error: BaseException | None) -> bool:
@@ -203,17 +208,20 @@ def is_too_deep(error: BaseException | None) -> bool:
 
 
 class _Excerpt(StatePickler):
-    """Pickles one object without ``others``. ``cut`` lists what was left out, ``last`` is the object pickled last."""
+    """Pickles one object, and leaves out the replicated objects in ``others`` and the classes sent by value."""
 
     def __init__(self, file: ChunkedBytes, instance: Any, others: dict[int, Any], *, has_ours: bool = False) -> None:
-        """If ``has_ours``, instances of this package's classes are included."""
+        """Instances of this package's classes are left out too, unless ``has_ours`` is set."""
         super().__init__(file)
         self._has_ours = has_ours
+        #: The objects that were left out.
         self.cut: list[Any] = []
+        #: The object that was pickled last. After an error it is the one at fault.
         self.last: Any = None
         self._instance = instance
         self._others = others
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
         if identity(obj) in self._others:
@@ -231,64 +239,68 @@ class _Excerpt(StatePickler):
         return super().reducer_override(obj)
 
 
-def _cut(place: int) -> Any:
-    raise pickle.UnpicklingError(f"part {place} is stored separately, and cannot be unpickled alone")
+def _cut(index: int) -> Any:
+    raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")
 
 
 def _path(instance: Any, culprit: Any) -> str:
-    """Return the shortest path from an object to something in it, as code; "self" if none is found."""
+    """Return the shortest expression that leads from an object to ``culprit``, such as "self.jobs[3]"; else "self"."""
     seen = {identity(instance)}
     todo: deque[tuple[str, Any]] = deque([("self", instance), ("type(self)", type(instance))])
     while todo:
-        path, holder = todo.popleft()
-        if holder is culprit:
+        path, parent = todo.popleft()
+        if parent is culprit:
             return (
                 path
                 if len(path) <= 2 * _SHOWN_CHARACTERS
                 else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
             )
-        for name, part in _parts(holder):
+        for name, part in _parts(parent):
             if identity(part) not in seen:
                 seen.add(identity(part))
                 todo.append((path + name, part))
     return "self"
 
 
-def _parts(holder: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the parts of an object, each after the code that leads to it, and run no user code."""
-    kind = type(holder)
+def _parts(parent: Any) -> Iterator[tuple[str, Any]]:
+    """Yield (accessor, value) for all that an object refers to, such as (".jobs", []). Runs no user code."""
+    kind = type(parent)
     if issubclass(kind, dict):
-        for key, value in dict.items(holder):
+        for key, value in dict.items(parent):
             yield (f"[{key!r}]" if type(key) in PLAIN_TYPES else f"[<{type_name(type(key))}>]"), value
             yield ".keys()", key
     for base in (list, tuple, deque, set, frozenset):
         if issubclass(kind, base):
-            places = enumerate(base.__iter__(holder))
-            yield from ((f"[{place}]" if hasattr(base, "index") else "{...}", value) for place, value in places)
+            items = enumerate(base.__iter__(parent))
+            yield from ((f"[{index}]" if hasattr(base, "index") else "{...}", value) for index, value in items)
     if kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):  # It may wrap another iterator.
-        yield from (("", value) for value in gc.get_referents(holder) if hasattr(type(value), "__next__"))
+        yield from (("", value) for value in gc.get_referents(parent) if hasattr(type(value), "__next__"))
     if kind is FunctionType:
-        for name, cell in zip(holder.__code__.co_freevars, holder.__closure__ or (), strict=True):
+        for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
             yield from ((f".<{name}>", value) for value in gc.get_referents(cell))
-    if came_by_value(holder) if issubclass(kind, type) else kind is not ModuleType:
+    if came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType:
         with contextlib.suppress(AttributeError):  # It has none.
-            yield from ((f".{name}", value) for name, value in object.__getattribute__(holder, "__dict__").items())
+            yield from ((f".{name}", value) for name, value in object.__getattribute__(parent, "__dict__").items())
     for name in slot_names(kind):
         with contextlib.suppress(AttributeError):  # Not set.
-            yield f".{name}", object.__getattribute__(holder, name)
+            yield f".{name}", object.__getattribute__(parent, name)
 
 
 def runs_to_restore(obj: Any) -> bool:
-    """Return whether user code runs when this object, or any other of its type, is unpickled.
+    """Return whether unpickling this object, or any other of its type, runs user code.
 
-    If it does, a new snapshot is unpickled once before it is used, since log slots are dropped in the belief that it
-    can be. It may still fail elsewhere, for want of a file or a module: then the error names the object and the code
-    that raised.
+    If so, a new snapshot is unpickled once as a trial, because the log is truncated in the belief that the snapshot can
+    be loaded. Loading may still fail on another node that lacks a file or a module. The error then names the object and
+    the code that raised.
 
-    User code is all code that is neither Python's nor ours, sent or installed. (Installed C code is trusted: arrays are
-    common, large, and can be unpickled.) It runs not only in classes that define how they are pickled: items of a
-    ``dict``, ``list`` or ``deque`` are added by the subclass's own methods, before it has its attributes; a ``set`` or
-    ``Counter`` is made by calling its class; and a class is made by its metaclass.
+    User code is all code that is neither Python's nor ours, whether it was sent or installed. Installed C code is
+    trusted, because arrays are common and large, and can be unpickled. User code does not only run in classes that
+    define how they are pickled:
+
+    - A subclass of ``dict``, ``list`` or ``deque`` gets its items through its own methods, before it has its
+      attributes.
+    - A subclass of ``set`` or ``Counter`` is created by calling the class.
+    - A class is created by its metaclass.
     """
     kind: Any = type(obj)
     names = set(_RESTORING)
@@ -303,7 +315,7 @@ def runs_to_restore(obj: Any) -> bool:
 
 
 def raised_in(error: BaseException) -> str:
-    """Return the user code that raised an error, in brackets; empty if it was Python's or ours."""
+    """Return " (raised in function of file)" if user code raised an error, and "" if Python's code or ours did."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not frames or _is_known(frames[-1].f_globals.get("__name__")):
         return ""
@@ -312,7 +324,7 @@ def raised_in(error: BaseException) -> str:
 
 
 def _is_users(base: type, name: str) -> bool:
-    """Return whether this class itself defines the method, in user code."""
+    """Return whether a class defines a method itself, rather than inheriting it, and the method is user code."""
     method = vars(base).get(name)
     if method is None:
         return False

@@ -1,17 +1,17 @@
-"""Pickling of arguments, results, exceptions and classes, between processes that have different code.
+"""Pickle arguments, results and classes, for a process that may have other code than this one.
 
-All of it uses pip's cloudpickle, since Ray's vendored copy tracks class identities separately, and adds:
+This module builds on pip's cloudpickle, and not on Ray's copy of it, which keeps its own table of classes. It adds:
 
-- Code that is **not installed** is sent by value, with its whole top-level package: an ensemble outlives its drivers
-  and cannot import what only they have.
-- A class is sent with its **version** (``classes``); ``identity`` says which class it is on a replica.
-- This package's own classes and functions are sent by **tag** (``protocol.tags``).
-- A **sentinel** such as ``MISSING = object()`` is sent by name, so that all code has the same one.
-- A **handle** is encoded as its object's id, and decoded in the executor as that object: two conditions can share a
-  lock.
-- **Arrays** are writable where they arrive, also if they were read-only in Ray's object store.
-- An **exception** is rebuilt without calling its ``__init__``, because custom ones often do not survive pickling.
-- A caller gets instances of its **own** class, not of the copy that was sent, so that ``except MyError`` works.
+- Code that is **not installed** is sent by value, and so is the rest of its top-level package. An ensemble outlives its
+  drivers, so it cannot import modules that only they have.
+- A class is sent with its **version** (see ``versions``). On a replica, ``resolving`` decides which class to use.
+- This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
+- A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
+- A **handle** is sent as the id of its object, and the executor decodes it as the object itself. That is how two
+  conditions can share a lock.
+- **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
+- An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
+- A caller receives instances of its **own** classes, and not of copies of them, so that ``except MyError`` works.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
@@ -88,13 +89,13 @@ class Reference:
 
 @stored("Placeholder")
 class Placeholder(NamedTuple):
-    """A top-level argument that was an ObjectRef in the caller; its value is sent separately."""
+    """Stands for an argument that the caller gave as an ObjectRef. Its value is at ``position`` in ``Call.values``."""
 
-    place: int
+    position: int
 
 
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
-    """Pickles by value all code that is not installed, and exceptions so that they can be rebuilt."""
+    """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
 
     def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
         super().__init__(file, _PROTOCOL)
@@ -104,7 +105,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         self._enums: dict[type, tuple[str, ...]] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """See ``pickle.Pickler``. It is called for every object but instances of the simplest builtin types."""
+        """Return how to pickle an object. Pickle calls this for all objects but those of the simplest builtin types."""
         kind = type(obj)
         if kind in self._ordinary:
             return NotImplemented
@@ -167,14 +168,14 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             args, members = with_members(obj, args, members)
             rest[0] = members, slots
         if make is make_empty_class:
-            args[3]["__qualname__"] = obj.__qualname__  # Else a nested class would look like one of the module.
+            args[3]["__qualname__"] = obj.__qualname__  # Otherwise a nested class would look like a top-level one.
             if vars(obj).get("__slots__"):  # Else its instances would not fit the reader's class.
                 args[3]["__slots__"] = obj.__slots__
         at = CLASS_ID_POSITION[make]
         return make, (*args[:at], self._class_id(obj, args[at]), *args[at + 1 :]), *rest
 
     def _class_id(self, obj: Any, drawn: str) -> Any:
-        """Return what identifies a class or TypeVar to readers, instead of the id ``drawn`` by cloudpickle."""
+        """Return the id to send with a class or TypeVar, instead of the random one that cloudpickle has ``drawn``."""
         return tuple(version_of(obj))
 
 
@@ -183,16 +184,17 @@ Objects = Mapping[int, tuple[str, Any]]
 
 
 class _ClassPickler(CodePickler):
-    """Pickles a value for another process, with each class in full. ``last`` is the object pickled last, for errors."""
+    """Pickles a value for another process, and writes each class in full."""
 
+    #: The object that was pickled last. After an error it is the one at fault.
     last: Any = None
     #: Collects the handles that were encoded.
     referred: list[Reference] | None = None
-    #: Returns, by identity, what readers get instead of a replicated object: (ensemble id, its ``ObjectInfo``).
+    #: Returns the replicated objects that may be in the value. The reader gets handles of them.
     objects: Callable[[], Objects] = dict
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
-        """See ``CodePickler``."""
         self.last = obj
         if identity(obj) in self._objects:
             return _handle_of, self._objects[identity(obj)]
@@ -200,9 +202,10 @@ class _ClassPickler(CodePickler):
 
     @cached_property
     def _namespaces(self) -> dict[str, Mapping[str, Any]]:
-        """The globals and class attributes of the code that was pickled so far, by the prefix of their names."""
+        """The globals and class attributes in which sentinels are looked up, by the prefix of their names."""
         return {}
 
+    @override
     def _reduce_code(self, obj: Any) -> Any:
         if type(obj) is FunctionType and goes_by_value(obj):
             self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
@@ -211,6 +214,7 @@ class _ClassPickler(CodePickler):
             self._namespaces[f"{name_of(obj)}."] = vars(obj)
         return super()._reduce_code(obj)
 
+    @override
     def _sentinel_name(self, sentinel: object) -> str | None:
         spaces = self._namespaces.items()
         names = (prefix + name for prefix, space in spaces for name, each in list(space.items()) if each is sentinel)
@@ -232,27 +236,31 @@ class _ClassPickler(CodePickler):
 
 
 class _Pickler(_ClassPickler):
-    """Pickles a value for another process, with cached pickles of classes: one takes as long as a hundred instances."""
+    """Pickles a value for another process.
 
+    It caches the pickles of classes, since one class takes as long to pickle as a hundred instances.
+    """
+
+    @override
     def _reduce_code(self, obj: Any) -> Any:
-        kept = _encoded_classes.get(obj) if issubclass(type(obj), type) else None
-        if kept is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
+        cached = _encoded_classes.get(obj) if issubclass(type(obj), type) else None
+        if cached is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
             version = version_of(obj)
-            encoded = kept[1] if kept is not None and kept[0] is version else encode_class(obj)
-            if len(encoded) <= _APART_BYTES:
+            encoded = cached[1] if cached is not None and cached[0] is version else encode_class(obj)
+            if len(encoded) <= _MAX_CACHED_CLASS_BYTES:
                 return _class_of, (tuple(version), encoded)
         return super()._reduce_code(obj)
 
 
-#: A class with a larger pickle is pickled as part of the value, to share what it has in common with others.
-_APART_BYTES = 1 << 16
+#: A class with a larger pickle is written as part of the value, so that it shares its helpers with other classes.
+_MAX_CACHED_CLASS_BYTES = 1 << 16
 _encoded_classes: WeakKeyDictionary[type, tuple[Version, bytes]] = WeakKeyDictionary()
 
 
 def encode_class(cls: type) -> bytes:
     """Pickle a class as it is now, with all classes that it uses.
 
-    Raises TypeError if something that it uses cannot be pickled, and says what that is.
+    Raises TypeError if the class uses something that cannot be pickled. The error names that attribute or global.
     """
     buffer = io.BytesIO()
     pickler = _ClassPickler(buffer)
@@ -287,14 +295,14 @@ _sentinel_names: dict[object, str] = {}
 
 @stored("sentinel")
 def _sentinel(name: str) -> object:
-    """Return the sentinel of a name. It has no state, so all executors of a process may share it."""
+    """Return the sentinel with this name. A sentinel has no state, so all state machines of a process may share it."""
     sentinel = _sentinels.setdefault(name, object())
     _sentinel_names[sentinel] = name
     return sentinel
 
 
 def imported(module: str, name: str = "") -> Any:
-    """Import a module, and return it, or what it has under a qualified name. Raises MissingCode."""
+    """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
     try:
         found = import_module(module)
         return attrgetter(name)(found) if name else found
@@ -304,12 +312,15 @@ def imported(module: str, name: str = "") -> Any:
         raise MissingCode(f"{what} cannot be imported here: {why}", name=module) from error
 
 
-#: Functions to call while unpickling, instead of the ones with this module and name.
+#: Replacements for functions that a pickle calls, by the module and name of the replaced function.
 Makers = Mapping[tuple[str, str], Callable[..., Any]]
 
 
 class Finder:
-    """Finds what a pickle refers to: ``resolve`` gives the object for a handle, and ``makers`` replace functions."""
+    """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
+
+    ``resolve`` turns a handle's (ensemble id, object) into a value. ``makers`` replace functions that the pickle calls.
+    """
 
     def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
         self._given = makers
@@ -323,7 +334,7 @@ class Finder:
         return self._given
 
     def persistent_load(self, pid: Any) -> Any:
-        """See ``pickle.Unpickler``."""
+        """Return the value for something that ``_ClassPickler.persistent_id`` has returned."""
         if type(pid) is bytearray:
             return pid
         if self._resolve is None:
@@ -331,7 +342,7 @@ class Finder:
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
-        """See ``pickle.Unpickler``."""
+        """Return the class or function that a pickle names, or the maker that replaces it."""
         if name == tagged.__name__ and module == tagged.__module__:
             return self._tagged
         if name == import_module.__name__ and module == import_module.__module__:
@@ -364,12 +375,12 @@ class Unpickler(pickle.Unpickler):
         super().__init__(file)
         self._finder = Finder(makers, resolve)
 
+    @override
     def persistent_load(self, pid: Any) -> Any:
-        """See ``pickle.Unpickler``."""
         return self._finder.persistent_load(pid)
 
+    @override
     def find_class(self, module: str, name: str) -> Any:
-        """See ``pickle.Unpickler``."""
         return self._finder.find_class(module, name)
 
 
@@ -380,32 +391,34 @@ IMPORTED = ("", "imported")
 
 
 def version_from(sent: Any) -> Version:
-    """Return the version from the identity that ``CodePickler`` sent."""
+    """Return the version in a class id. A class that cloudpickle has copied on its own has only a random id."""
     return Version(*sent) if type(sent) is tuple else Version(sent, "")
 
 
 def came_by_value(cls: type) -> bool:
-    """Return whether this class was pickled by value before."""
+    """Return whether this process has received or sent a class by value."""
     return sent_version(cls) is not None or has_class_id(cls)
 
 
 class _OwnTypes:
-    """The classes of a process that reads a result: its own, wherever it has them.
+    """Replaces the classes in a result by the caller's own classes.
 
-    A received class is replaced by the one that its module has under that name, in whatever version, for every value
-    that fits into its fields. A Ray worker has classes of its driver's script that are in no module: these are found by
-    version among the subclasses of their base.
+    Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
+    instance of that class, whatever its version is, provided that the value fits into its fields.
+
+    In a Ray worker, the classes of the driver's script are in no module. They are found by their version, among the
+    subclasses of their base class.
     """
 
     def __init__(self) -> None:
         #: Classes that were created here and do not have their attributes yet.
         self._empty: dict[type, Version] = {}
-        #: This process's classes that have other fields than the received ones, by name.
+        #: The caller's classes whose fields differ from those of the received class, by full name.
         self.edited: dict[str, type] = {}
 
     def makers(self) -> Makers:
         return {
-            KNOWN: lambda version: self._if_alike(version, _named_class(*version.place.partition(":")[::2])),
+            KNOWN: lambda version: self._if_alike(version, _named_class(*version.full_name.partition(":")[::2])),
             pickled_name(make_empty_class): self._new_class,
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
@@ -413,16 +426,18 @@ class _OwnTypes:
         }
 
     def converted(self, value: Any) -> Any:
+        """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
         version = sent_version(type(value))
-        own = None if version is None else self.edited.get(version.place)
+        own = None if version is None else self.edited.get(version.full_name)
         converted = None if own is None else as_instance_of(own, value)
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
+        """Return the caller's ``own`` class if it has the received fields. Otherwise note it in ``edited``."""
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
             return own
-        if version.place:
-            self.edited[version.place] = own
+        if version.full_name:
+            self.edited[version.full_name] = own
         return None
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
@@ -440,7 +455,7 @@ class _OwnTypes:
 
     def _new_typevar(self, *args: Any) -> Any:
         *rest, sent = args
-        module, _, name = version_from(sent).place.partition(":")
+        module, _, name = version_from(sent).full_name.partition(":")
         own = found_at(module, name)
         return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
 
@@ -466,7 +481,7 @@ def _named_class(module: object, qualname: str) -> Any:
 def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
     """Return this process's own class for a received one, or None."""
     named = _named_class(module, qualname)
-    if named is not None and version.place:
+    if named is not None and version.full_name:
         return named
     name = qualname.rpartition(".")[2]
     same_name = [
@@ -481,7 +496,7 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any) -> A
             return each
     if named is not None:
         return named
-    return next((each for each in same_name if version.place and name_of(each) == version.place), None)
+    return next((each for each in same_name if version.full_name and name_of(each) == version.full_name), None)
 
 
 #: The classes that were created for results, by version.
@@ -494,9 +509,9 @@ def _is_plain(value: Any) -> bool:
 
 
 def encode(value: Any, referred: list[Reference] | None = None, objects: Callable[[], Objects] = dict) -> bytes:
-    """Pickle a value and add the handles in it to ``referred``. Raises whatever its pickling raises.
+    """Pickle a value, and append the handles in it to ``referred``. Raises whatever pickling the value raises.
 
-    ``objects`` are replicated objects that become handles; see ``_ClassPickler``.
+    ``objects`` returns the replicated objects that the value may contain. The reader gets handles of them.
     """
     if _is_plain(value):
         return pickle.dumps(value, _PROTOCOL)
@@ -508,10 +523,10 @@ def encode(value: Any, referred: list[Reference] | None = None, objects: Callabl
 
 
 def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
-    """Encode a call's arguments. ``referred`` is as in ``encode``.
+    """Encode a call's arguments, and append the handles in them to ``referred``.
 
-    None take no bytes, and numbers and texts go as MessagePack. All others are pickled: as a tuple if they are all
-    positional, else as [args, kwargs].
+    A call without arguments takes no bytes. If all arguments are of ``PLAIN_TYPES``, they are encoded as MessagePack.
+    Otherwise they are pickled: as a tuple if they are all positional, and else as the list [args, kwargs].
     """
     if not args and not kwargs:
         return b""
@@ -524,21 +539,19 @@ def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: li
 
 
 def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Decode what ``encode_arguments`` returned, unless it is a pickle."""
+    """Decode the result of ``encode_arguments`` as (args, kwargs). Return None if it is a pickle."""
     if not data:
         return (), {}
     return _decode_plain_arguments(data) if data[0] == _PAIR else None
 
 
 def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
-    """Decode a result in the process of the caller. ``resolve`` makes a handle from what stands for an object."""
+    """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
     own = _OwnTypes()
     result = Unpickler(io.BytesIO(data), own.makers, resolve).load()
-    return (
-        ConvertingUnpickler(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load()
-        if own.edited
-        else result
-    )
+    if not own.edited:
+        return result
+    return ConvertingUnpickler(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load()
 
 
 def builtin_base(cls: type[BaseException]) -> Any:
@@ -563,6 +576,3 @@ def rebuild_error(cls: type[BaseException], args: tuple[Any, ...]) -> BaseExcept
         error = Exception.__new__(cls)
         error.args = args
     return error
-
-
-# Three attempts at encoding an exception: all of it, with ``repr`` for what cannot be pickled, and its text only.

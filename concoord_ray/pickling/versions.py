@@ -1,19 +1,22 @@
-"""Which code is sent by value, and its versions: the same code has the same version, whichever process sends it.
+"""Decide which code is sent by value, and give it a version that is the same whichever process sends it.
 
-A class is sent by value if it is not installed, or is of the package of a replicated class. Every process that imports
-its module, runs its script or reruns a notebook cell has its own class object, and Ray may have copied that once more
-for a worker. All of these have the same ``Version``: a digest of the class's code and constants, and of all code that
-it reaches and that is sent by value too. So editing a class, or a helper that it uses, makes another version of it.
+A class is sent **by value**, with its bytecode, if it is not installed or belongs to the package of a replicated class.
+Other classes are sent by name.
 
-The digest must be equal in all processes that run the same code, also for Ray's copies. So it leaves out line numbers,
-file names, docstrings, annotations of functions, and the function in which a class was defined. Two classes that are
-equal in all the rest are one class to replicas, as are two ``namedtuple("Point", "x y")`` of one module.
+One class in the source becomes many class objects. Every process that imports the module, runs the script or reruns the
+notebook cell creates one, and Ray copies it again for its workers. All these class objects have the same ``Version``.
+It is a digest of the class's bytecode and constants, and of all other code that the class uses and that is sent by
+value too. So editing a class, or a helper function that it calls, makes a new version.
 
-This module also replaces ``functools``' caches and dispatchers in replicated code, since Python's own cannot be
-pickled, and a cache that only some replicas have would make them differ: one that was just restored, or that has
-answered a read, from the others. So a function with ``lru_cache`` remembers results only while one command is executed.
-Commands store the value of a ``cached_property`` as part of the object's state, and reads do not store it. Outside of
-replicated code both work as usual.
+To be equal in all those processes, the digest leaves out line numbers, file names, docstrings, annotations of
+functions, and the name of the function in which a class was defined. Replicas treat two classes that are otherwise
+equal as one, for example two ``namedtuple("Point", "x y")`` of the same module.
+
+This module also replaces the caches and dispatchers of ``functools`` in replicated code. Python's own cannot be
+pickled. They would also make replicas differ: a replica that was just restored has an empty cache, and one that has
+answered a read has a fuller one. So ``lru_cache`` remembers results only for the duration of one command. A command
+stores the value of a ``cached_property`` in the object's state, and a read does not store it. Outside of replicated
+code both work as usual.
 """
 
 from __future__ import annotations
@@ -62,18 +65,19 @@ _NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
 #: Packages of replicated classes, which are sent by value even if they are installed.
 _pinned: set[str] = set()
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
-#: Limit on each attribute of a class, or global of a function, that is digested, in nodes of a digest.
+#: The budget for the digest of one attribute of a class, or of one global of a function.
 _BUDGET = 20_000
 
-#: The names with double underscores that count though they are no methods.
+#: The attributes with double underscores that are digested although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
 
-#: Names that digested code uses of each module that is sent by value.
+#: For each module that is sent by value, the names of its attributes that digested code uses.
 _used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
 
+#: The attributes that importing gives to a module. They are never sent.
 _OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 
-#: Names of classes that no module has, such as Ray's copies, which keep only the last part of theirs.
+#: The qualified names of classes that are in no module. Ray's copy of ``Outer.Inner`` is just called ``Inner``.
 _copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
@@ -91,12 +95,12 @@ class CommandCache:
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Return the function's result, from this command's cache if it is there."""
-        return self._now()(*args, **kwargs)
+        return self._current_cache()(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else MethodType(self, instance)
 
-    def _now(self) -> Any:
+    def _current_cache(self) -> Any:
         command = executing()
         if self._cached is None or command is not self._command:
             maxsize, typed = self._parameters
@@ -104,15 +108,15 @@ class CommandCache:
         return self._cached
 
     def cache_info(self) -> Any:
-        """See ``functools.lru_cache``."""
-        return self._now().cache_info()
+        """Return the hits, misses and size of this command's cache."""
+        return self._current_cache().cache_info()
 
     def cache_parameters(self) -> dict[str, Any]:
-        """See ``functools.lru_cache``."""
+        """Return the arguments that were given to ``lru_cache``."""
         return {"maxsize": self._parameters[0], "typed": self._parameters[1]}
 
     def cache_clear(self) -> None:
-        """See ``functools.lru_cache``."""
+        """Forget all results."""
         self._cached = None
 
 
@@ -136,7 +140,7 @@ class StateProperty(functools.cached_property[Any]):
 
 
 def replicable(member: Any) -> Any:
-    """Return the replacement for a ``functools`` cache in replicated code; anything else as it is."""
+    """Return our replacement for an ``lru_cache`` or a ``cached_property``. Return any other value unchanged."""
     kind = type(member)
     if kind is LruCache:
         return CommandCache(member.__wrapped__, **member.cache_parameters())
@@ -148,7 +152,7 @@ def replicable(member: Any) -> Any:
 
 
 def is_dispatcher(function: FunctionType) -> bool:
-    """Whether a function was made by ``functools.singledispatch``."""
+    """Return whether a function was made by ``functools.singledispatch``."""
     return function.__code__ is _dispatcher.__code__
 
 
@@ -170,23 +174,24 @@ def _fill_dispatcher(dispatcher: Any, registry: dict[type, Callable[..., Any]]) 
 
 
 class Version(NamedTuple):
-    """The identity of a class, equal in every process."""
+    """Identifies a class and its code. It is equal in every process that has the same code."""
 
     id: bytes
-    #: "module:Outer.Inner" if a process that imports the module, or runs the script, finds the class there; else empty.
-    place: str
-    #: Place and id of each class that its code reaches.
+    #: "module:Outer.Inner". Empty if the class cannot be found under that name, as when a function has defined it.
+    full_name: str
+    #: (full name, id) of each class that this class uses.
     uses: tuple[tuple[str, bytes], ...] = ()
     #: See ``fields_of``.
     fields: tuple[str, ...] = ()
 
 
-#: Each class's version, after the ``_methods`` that it was computed from: None if it is never computed again.
+#: For each class: the ``_methods`` that it had when its version was computed, and that version. A class that was
+#: received has None for its methods, since its version never changes.
 _versions: WeakKeyDictionary[Any, tuple[tuple[int, ...] | None, Version]] = WeakKeyDictionary()
 
 
 def pin(module: str) -> None:
-    """Send a module's top-level package by value from now on, so that updating it on a node changes no object."""
+    """Send a module's top-level package by value from now on. Updating the package on a node then changes no object."""
     package = module.partition(".")[0]
     if package not in _pinned and package not in _NEVER_SENT and package not in sys.stdlib_module_names:
         _pinned.add(package)
@@ -195,7 +200,7 @@ def pin(module: str) -> None:
 
 
 def ship_by_value(package: str) -> bool:
-    """Return whether a top-level package is sent by value: it is if it is pinned, or not installed."""
+    """Return whether a top-level package is pinned or not installed. If so, have cloudpickle copy it."""
     if package not in _by_value:
         module = sys.modules.get(package)
         if module is None:
@@ -210,7 +215,7 @@ def ship_by_value(package: str) -> bool:
 def is_installed(file: str) -> bool:
     """Return whether a file belongs to Python or to an installed package, in whichever folder it was installed."""
     path = Path(file)
-    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(place) for place in _INSTALLED):
+    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(folder) for folder in _INSTALLED):
         return True
     return any(part.name in _installed_in(part.parent) for part in (path, *path.parents))
 
@@ -223,7 +228,7 @@ def _installed_in(folder: Path) -> frozenset[str]:
 
 
 def is_compiled(module: Any) -> bool:
-    """Return whether a module of a package that is sent by value is an extension module, which cannot be sent."""
+    """Return whether a module is an extension module inside a package that is sent by value. It is sent by name."""
     if not isinstance(module, str) or not _by_value.get(module.partition(".")[0]):
         return False
     return str(getattr(sys.modules.get(module), "__file__", "")).endswith((".so", ".pyd"))
@@ -242,7 +247,7 @@ def goes_by_value(code: Any) -> bool:
 
 
 def found_at(module: object, qualname: str) -> Any:
-    """Return what a module of this process has under a qualified name, None if there is nothing."""
+    """Return the attribute with a qualified name of a module that is already imported, or None."""
     found: Any = sys.modules.get(module) if isinstance(module, str) else None
     for name in qualname.split("."):
         found = getattr(found, name, None)
@@ -251,17 +256,17 @@ def found_at(module: object, qualname: str) -> Any:
 
 def version_of(code: Any) -> Version:
     """Return the version of a class or TypeVar that is sent by value."""
-    kept = _versions.get(code)
-    if kept is None or kept[0] not in (None, _methods(code)):
+    known = _versions.get(code)
+    if known is None or known[0] not in (None, _methods(code)):
         read_again(code)
-        kept = _versions[code]
-    return kept[1]
+        known = _versions[code]
+    return known[1]
 
 
 def read_again(code: Any) -> None:
-    """Compute the version of a class again, whatever was changed in it."""
+    """Compute the version of a class again. ``version_of`` does so only if one of its methods was replaced."""
     _versions.pop(code, None)
-    _read(code)
+    _compute_versions(code)
 
 
 def set_version(code: Any, version: Version) -> None:
@@ -276,36 +281,42 @@ def sent_version(code: Any) -> Version | None:
 
 
 def _methods(code: Any) -> tuple[int, ...]:
-    """Return a class's methods, by identity: replacing one changes its version. Other attributes may be counters."""
+    """Return the identities of a class's methods. Other attributes are left out, since they may be counters."""
     return tuple(
         identity(member) for member in getattr(code, "__dict__", {}).values() if identity(type(member)) in _CODE
     )
 
 
-def _read(root: Any) -> None:
-    """Compute the versions of a class and of all others that it reaches."""
+def _compute_versions(root: Any) -> None:
+    """Compute the versions of a class and of all classes that it uses."""
     graph = _Graph(root)
     ids = {
         index: hashlib.blake2b(graph.tokens[index] + b"".join(sorted(graph.reached_by(index))), digest_size=16).digest()
-        for index, node in enumerate(graph.nodes)
-        if type(node) is not FunctionType
+        for index, vertex in enumerate(graph.vertices)
+        if type(vertex) is not FunctionType
     }
-    kept = {index: _versions[graph.nodes[index]][1] for index in ids if graph.nodes[index] in _versions}
-    ids.update({index: version.id for index, version in kept.items()})  # A version that was sent before is kept.
-    places = {index: _place_of(graph.nodes[index]) for index in ids}
-    uses: dict[int, tuple[tuple[str, bytes], ...]] = {}  # One tuple for all that reach one another.
+    known = {index: _versions[graph.vertices[index]][1] for index in ids if graph.vertices[index] in _versions}
+    ids.update(
+        {index: version.id for index, version in known.items()}
+    )  # A class keeps the version that it already has.
+    full_names = {index: _full_name_of(graph.vertices[index]) for index in ids}
+    uses: dict[int, tuple[tuple[str, bytes], ...]] = {}  # Classes that reach one another share one tuple.
     for index, id_ in ids.items():
-        if index in kept:
+        if index in known:
             continue
         bits = graph.reach[index]
         if bits not in uses:
-            uses[bits] = tuple(sorted((places[i], ids[i]) for i in ids if places[i] and bits >> i & 1))
-        node = graph.nodes[index]
-        _versions[node] = _methods(node), Version(id_, places[index], uses[bits], fields_of(node))
+            uses[bits] = tuple(sorted((full_names[i], ids[i]) for i in ids if full_names[i] and bits >> i & 1))
+        vertex = graph.vertices[index]
+        _versions[vertex] = _methods(vertex), Version(id_, full_names[index], uses[bits], fields_of(vertex))
 
 
 def fields_of(cls: Any) -> tuple[str, ...]:
-    """Return the attributes that make up a value of a class: those that it compares, or has fixed places for."""
+    """Return the names of the attributes that make up a value of a class.
+
+    These are the fields of a named tuple, the slots, or the attributes that the class's own ``__eq__`` is likely to
+    compare. A class without slots that compares by identity has no fields.
+    """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
     if issubclass(cls, tuple):
@@ -323,31 +334,32 @@ def fields_of(cls: Any) -> tuple[str, ...]:
 
 
 class _Graph:
-    """The classes and functions that one class reaches, of those that are sent by value.
+    """The classes and functions that one class uses, directly or indirectly, and that are sent by value.
 
-    Each has a token of its own content, in which the others appear by name. So the digest does not depend on how they
-    refer to one another, nor on how many copies of a function the classes of a Ray worker have.
+    Each of them is a *vertex*, and has a *token*: the digest of its own content, in which other vertices appear only by
+    name. A version is computed from the set of all tokens that a class reaches. So it does not depend on the order in
+    which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
     def __init__(self, root: Any) -> None:
-        self.nodes = [root]
+        self.vertices = [root]
         self.tokens: list[bytes] = []
-        #: Nodes reachable from each, as the bits of an int.
+        #: For each vertex, the vertices that it reaches, as the bits of an int.
         self.reach: list[int] = []
-        #: The modules of the classes and functions that they use and that are not sent by value, and such modules.
+        #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
-        places = {identity(root): 0}
+        indexes = {identity(root): 0}
         following: list[list[int]] = []
-        for node in self.nodes:  # The loop appends to it.
+        for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
-            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(node))
+            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(vertex))
             self.tokens.append(b"".join(parts))
             for at, each in met.items():
-                if at not in places:
-                    places[at] = len(self.nodes)
-                    self.nodes.append(each)
-            following.append([places[at] for at in met])
+                if at not in indexes:
+                    indexes[at] = len(self.vertices)
+                    self.vertices.append(each)
+            following.append([indexes[at] for at in met])
             self.reach.append(1 << len(self.reach))
         while self._spread(following):
             pass
@@ -367,7 +379,7 @@ class _Graph:
         return None if parts is None else parts(value)
 
     def _spread(self, following: list[list[int]]) -> bool:
-        """Add to each node's reach what its successors reach; return False if nothing changed."""
+        """Let each vertex reach all that its successors reach. Return False if that changed nothing."""
         before = self.reach.copy()
         for index in reversed(range(len(following))):
             for each in following[index]:
@@ -375,6 +387,7 @@ class _Graph:
         return self.reach != before
 
     def reached_by(self, index: int) -> set[bytes]:
+        """Return the tokens of all vertices that a vertex reaches, including its own."""
         return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
 
 
@@ -383,52 +396,66 @@ def required_packages(cls: type) -> set[str]:
     modules = {cls.__module__}
     if goes_by_value(cls):
         graph = _Graph(cls)
-        functions = (node for node in graph.nodes if type(node) is FunctionType)
+        functions = (vertex for vertex in graph.vertices if type(vertex) is FunctionType)
         modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
     return {module.partition(".")[0] for module in modules} - {*sys.stdlib_module_names, _OURS, ""}
 
 
 def where_used(cls: type, thing: Any) -> str:
-    """Say, for an error message, through which attribute or global a class refers to a thing."""
-    for node in _Graph(cls).nodes:
-        if type(node) is FunctionType:
-            found = [name for name, value in variables_of(node).globals.items() if value is thing]
+    """Return words for an error message that name the attribute or global by which a class refers to ``thing``."""
+    for vertex in _Graph(cls).vertices:
+        if type(vertex) is FunctionType:
+            found = [name for name, value in variables_of(vertex).globals.items() if value is thing]
             if found:
-                return f"the global {found[0]!r}, which {node.__qualname__} uses,"
+                return f"the global {found[0]!r}, which {vertex.__qualname__} uses,"
         else:
-            found = [name for name, member in getattr(node, "__dict__", {}).items() if member is thing]
+            found = [name for name, member in getattr(vertex, "__dict__", {}).items() if member is thing]
             if found:
-                return f"the attribute {node.__qualname__}.{found[0]}"
+                return f"the attribute {vertex.__qualname__}.{found[0]}"
     return f"an object of {type(thing).__qualname__}"
 
 
 # The digested parts of a class or function.
 
 
-def _content_of(node: Any) -> list[Any]:
-    if type(node) is FunctionType:
-        return [node.__qualname__, *_of_function(node)]
-    if issubclass(type(node), TypeVar):
-        return [name_of(node), node.__bound__, node.__constraints__, node.__covariant__, node.__contravariant__]
-    members = {name: member for name, member in without_additions(vars(node)).items() if _counts(node, name, member)}
-    if issubclass(node, enum.Enum):
-        names = node.__members__
+def _content_of(vertex: Any) -> list[Any]:
+    if type(vertex) is FunctionType:
+        return [vertex.__qualname__, *_of_function(vertex)]
+    if issubclass(type(vertex), TypeVar):
+        return [
+            name_of(vertex),
+            vertex.__bound__,
+            vertex.__constraints__,
+            vertex.__covariant__,
+            vertex.__contravariant__,
+        ]
+    members = {
+        name: member for name, member in without_additions(vars(vertex)).items() if _is_content(vertex, name, member)
+    }
+    if issubclass(vertex, enum.Enum):
+        names = vertex.__members__
         members = {name: member for name, member in members.items() if name not in names and not _is_sunder(name)}
         members[""] = [(name, member._value_) for name, member in names.items()]
     for name in {name for member in members.values() for code in _codes_in(member) for name in changed_by(code)}:
         if name in members and identity(type(members[name])) not in _CODE:
             members[name] = type(members[name])
-    return [name_of(node), type(node), node.__bases__, sorted(members), *(members[name] for name in sorted(members))]
+    return [
+        name_of(vertex),
+        type(vertex),
+        vertex.__bases__,
+        sorted(members),
+        *(members[name] for name in sorted(members)),
+    ]
 
 
-def _counts(cls: type, name: str, member: Any) -> bool:
-    """Return whether an attribute of a class is content, and not bookkeeping of Python or of a library."""
+def _is_content(cls: type, name: str, member: Any) -> bool:
+    """Return whether an attribute of a class belongs in its digest. Bookkeeping of Python or a library does not."""
     if name.startswith("__") and name.endswith("__") and identity(type(member)) not in _CODE:
         return name in _DATA and bool(member)  # Python makes empty annotations when they are read.
     if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
         return False
     inherited = [vars(base)[name] for base in cls.__bases__ if name in vars(base)]
-    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Not in a copy.
+    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Ray's copies lack these.
 
 
 def _is_same_constant(one: Any, other: Any) -> bool:
@@ -455,7 +482,7 @@ def _codes_in(member: Any) -> Iterator[CodeType]:
 
 
 def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
-    """Return a global as it counts: of a module that is sent by value, only what the code uses."""
+    """Return what to digest of a global. Of a module that is sent by value, that is the attributes among ``names``."""
     if type(value) is not ModuleType or not goes_by_value(value):
         return value
     if identity(value) in inside:  # Modules may import one another.
@@ -466,7 +493,7 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
 
 
 def used_part(module: ModuleType) -> dict[str, Any]:
-    """Return what the digested code uses of a module: the rest may be unpicklable, such as a lock."""
+    """Return the attributes of a module that the digested code uses. The others may be unpicklable, such as a lock."""
     names = _used_names.get(module, vars(module).keys())
     return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
 
@@ -514,8 +541,8 @@ _CODE = frozenset({identity(FunctionType), identity(property), identity(classmet
 # Names of classes.
 
 
-def _place_of(code: Any) -> str:
-    """Return the ``Version.place`` of a class; of a copy in a Ray worker the original's, if it can be found."""
+def _full_name_of(code: Any) -> str:
+    """Return the ``Version.full_name`` of a class. Ray's copy of a class gets the name of the original."""
     module, name = code.__module__, getattr(code, "__qualname__", code.__name__)
     found = found_at(module, name)
     if found is None and "<locals>" not in name and (module == "__main__" or module not in sys.modules):
@@ -524,7 +551,7 @@ def _place_of(code: Any) -> str:
 
 
 def name_of(code: Any) -> str:
-    """Return module and qualified name as in ``Version.place``, without the function in which it was defined."""
+    """Return "module:Outer.Inner" for a class or function. The name of an enclosing function is left out."""
     if issubclass(type(code), TypeVar):
         return str(code.__name__)  # Its copies have another module.
     name = code.__qualname__
@@ -536,7 +563,7 @@ def name_of(code: Any) -> str:
 
 
 def _name_copies(module: str) -> None:
-    """Find the qualified names of a module's classes through the classes that have them as attributes."""
+    """Work out the qualified names of Ray's copies of a module's classes, from which class is an attribute of which."""
     todo, seen = [object], {identity(object)}
     for base in todo:  # The loop appends to it.
         new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
@@ -560,11 +587,11 @@ PYTHON = sys.version_info[:2]
 
 
 class OtherPython(LookupError):
-    """Code is needed that another version of Python has compiled. ``place`` is "module:Class" if it is a class."""
+    """Needed code was compiled by another version of Python. For a class, ``full_name`` is its "module:Class"."""
 
-    def __init__(self, what: str, python: tuple[int, ...], place: str = "") -> None:
+    def __init__(self, what: str, python: tuple[int, ...], full_name: str = "") -> None:
         super().__init__(
             f"the code of {what} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: give the "
             f"object its class again, with concoord.upgrade, in a process that has imported that code"
         )
-        self.place = place
+        self.full_name = full_name

@@ -1,1 +1,1 @@
-"""What a replicated method can use: its call, time and random numbers, wait queues, timers, and the decorators."""
+"""The things that a replicated method can use: its call, time, random numbers, wait queues, timers and decorators."""

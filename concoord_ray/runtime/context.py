@@ -1,10 +1,10 @@
-"""The context of user code: the executing call, with its caller, time and random numbers; and the stack and memory.
+"""The context in which user code runs: the current call, with its caller, its time and its random numbers.
 
-The executor enters a ``CallContext`` around all user code. Blocking objects also receive it, as ``_concoord_command``.
+The state machine enters a ``CallContext`` around all user code. A method receives it if it has a parameter called
+``_concoord_command``, and ``current()`` returns it anywhere.
 
-Replicas must agree on the outcome of user code, whatever process runs it. So ``even_stack`` leaves it the same stack
-depth everywhere, and ``is_out_of_memory`` tells a MemoryError that every replica would raise from one of this process
-alone, which must then stop.
+This module also has the interface between the state machine and primitives such as locks. The state machine calls the
+hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class CallContext:
         self.method = ""
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method may wait as its last act. Otherwise what it puts into a queue stays there if the call is
-        #: cancelled.
+        #: Whether the method is marked as one that may wait, so that cancelling the call can undo it. Otherwise an item
+        #: that the method puts into a queue stays there if the call is cancelled.
         self.may_wait = False
 
     @property
@@ -59,8 +59,8 @@ class CallContext:
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
 
-        Context variables begin anew. They (``decimal.getcontext().prec``, for one) belong to a thread, not to the
-        replicated state: a restored replica would compute with another precision.
+        The code starts with fresh context variables, such as the precision of ``decimal``. These belong to a thread and
+        are not in snapshots, so a restored replica would otherwise compute with another precision.
         """
         _current.append(self)
         try:
@@ -130,7 +130,7 @@ class entered:  # noqa: N801  # Used as a function, like contextlib's own.
 
 @stored("Held")
 class Held(NamedTuple):
-    """One grant that was not given back yet."""
+    """A report on one grant that its holder has not given back yet."""
 
     owner: Owner
     since_ns: int
@@ -145,12 +145,13 @@ _P = TypeVar("_P", bound="Primitive")
 
 @stored("Primitive")
 class Primitive:
-    """Base of everything that parks calls, or grants things that can be taken back.
+    """Base class of everything that parks calls, or grants something that can be taken back, such as a lock.
 
-    All methods run inside the executor, with a current ``CallContext``.
+    The state machine calls the hooks that are defined here, always with a current ``CallContext``.
 
-    It cannot be copied: calls wait in this very object, and sessions hold it. If a copy took its place, as in an
-    attempt to undo what a method did, nobody would release what is held in it, and no waiter would wake.
+    A primitive cannot be copied, because waiters and sessions refer to this very instance. Say that a method tried to
+    undo its changes by putting a copy in the primitive's place. Nobody would ever release what is held in the copy, and
+    no waiter would wake.
     """
 
     #: The replicated object that created it, 0 if none did.
@@ -171,7 +172,7 @@ class Primitive:
         raise TypeError(_no_copy(self))
 
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """Return how many grants are held, and all of them, the oldest first."""
+        """Return the number of grants that are held, and the grants themselves, the oldest first."""
         return 0, ()
 
     def _wait_queues(self) -> Iterable[Waiters]:
@@ -189,7 +190,7 @@ class Primitive:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 
     def _losing(self, scope: Scope) -> None:
-        """Wake calls that wait for this scope to lose what it holds. The scope's own calls are still parked."""
+        """Wake the calls that wait for a scope to lose what it holds. The scope's own calls are still parked."""
 
     def _release_scope(self, scope: Scope) -> None:
         """Release what the scope held. It has ended, and none of its calls waits."""
@@ -269,9 +270,9 @@ class Alarm:
 
 
 class Effects(Protocol):
-    """The state machine's interface for primitives.
+    """The things that a primitive can ask of the state machine.
 
-    Implemented by the executor, and by ``ReadOnlyEffects`` where nothing may change.
+    The state machine implements them. ``ReadOnlyEffects`` does so for code that may change nothing.
     """
 
     @property
@@ -298,7 +299,7 @@ class Effects(Protocol):
         """Record that the current call waits from now on."""
 
     def waits(self, waiter: Waiter) -> bool:
-        """Return whether this is the waiter that its session lists, not a copy that a method made with ``pickle``."""
+        """Return whether a waiter is the one that its session lists, and not a copy made with ``pickle``."""
 
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Answer the call of a waiter that was taken out of its queue."""
@@ -319,10 +320,10 @@ class Effects(Protocol):
         """Return the description of a session's process."""
 
     def is_deleted(self, object_id: int, instance: Any) -> bool:
-        """Return whether an instance is a deleted member of this object's group."""
+        """Return whether an instance is a deleted replicated object of the group of ``object_id``."""
 
     def copy(self, object_id: int, value: Any) -> Any:
-        """Return a deep copy of a value of this object, in which replicated objects remain themselves."""
+        """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
 
 
 def _refusal(what: str) -> Callable[..., NoReturn]:

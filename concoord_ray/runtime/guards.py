@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.tags import stored
@@ -12,13 +14,13 @@ from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
 
-#: Maximum number of different conditions with arguments in one object.
+#: The most conditions that calls may wait for in one object. Guards that see no arguments are never refused.
 MAX_DIFFERENT = 1_000
 
 
 @stored("GuardInputs")
 class GuardInputs(NamedTuple):
-    """The inputs of a guard besides the object."""
+    """A *condition* that calls wait for: everything but the object that the result of a guard depends on."""
 
     method: str
     #: The call's encoded arguments; empty if the guard does not see them.
@@ -26,9 +28,9 @@ class GuardInputs(NamedTuple):
     values: tuple[bytes, ...] = ()
 
 
-@stored("Place")
-class _Place(NamedTuple):
-    """A waiting call's entry."""
+@stored("GuardedCall")
+class _GuardedCall(NamedTuple):
+    """The ``note`` of a waiter in a ``GuardQueue``. ``arrival`` orders it among the waiters of all conditions."""
 
     arrival: int
     call: Call
@@ -50,13 +52,16 @@ def has_run(waiter: Waiter) -> bool:
 
 @stored("GuardQueue")
 class GuardQueue(Primitive):
-    """The guarded calls that wait in one object. ``@when(guard)`` parks a call until its guard holds (Ada's entries).
+    """The calls that wait in one object until their ``@when`` guards are true, like the entries of Ada.
 
-    A guard is a pure function of the object, and perhaps of the call's arguments. Calls whose guards must agree share
-    one ``GuardInputs``: after a command the guard is evaluated once for each condition, however many calls wait.
+    A guard is a pure function of the object, and perhaps of the call's arguments. Calls with equal ``GuardInputs`` wait
+    in one queue. So after a command the guard is evaluated once for each condition, however many calls wait for it.
 
-    Invariants: calls run one at a time, in order of arrival among those whose guards hold, and guards are evaluated
-    anew after each; when a command has ended, no waiting call's guard holds; a guard that raises is its callers' error.
+    Invariants:
+
+    - Among the calls whose guards are true, the one that arrived first runs. Then all guards are evaluated again.
+    - When a command has ended, no waiting call has a true guard.
+    - If a guard raises, the calls that wait for it raise that error.
     """
 
     def __init__(self) -> None:
@@ -75,7 +80,7 @@ class GuardQueue(Primitive):
         return condition in self._queues
 
     def park(self, call: Call, condition: GuardInputs) -> Any:
-        """Park the current call, ``call``. Raises Overloaded if too many conditions with arguments are waited for."""
+        """Park the current call, whose command is ``call``. Raises Overloaded if there are too many conditions."""
         queue = self._queues.get(condition)
         if queue is None:
             if len(self._queues) >= MAX_DIFFERENT and condition != GuardInputs(call.method):
@@ -85,17 +90,19 @@ class GuardQueue(Primitive):
                     f"ended."
                 )
             queue = WaitQueue()
-        parked = queue.park(self, note=_Place(self._arrivals + 1, call, condition))  # May raise, so it comes first.
+        parked = queue.park(
+            self, note=_GuardedCall(self._arrivals + 1, call, condition)
+        )  # May raise, so it comes first.
         self._arrivals += 1
         self._queues[condition] = queue
         return parked
 
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """See ``Primitive``."""
         return self._queues.values()
 
+    @override
     def _gone(self, waiter: Waiter) -> None:
-        """See ``Primitive``."""
         self._forget_if_empty(waiter.note.condition)
 
     def regroup(self, sees_arguments: Callable[[Call], bool]) -> None:
@@ -133,5 +140,5 @@ class GuardQueue(Primitive):
         queue = self._queues.get(condition)
         if queue is not None and len(queue) == 0:
             del self._queues[condition]
-        if not self._queues:  # As a new one, since snapshots leave it out.
+        if not self._queues:  # An empty queue must equal a new one, since snapshots leave it out.
             self._arrivals = 0

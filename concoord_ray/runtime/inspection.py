@@ -1,7 +1,6 @@
-"""Reports on who holds what, and who waits for what and for how long, to find out why a job is stuck.
+"""Report who holds one primitive, who waits for it, and for how long, to find out why a job is stuck.
 
-``inspect`` reports on one primitive, ``uses`` on all objects of the ensemble. The latter takes the leader about a
-millisecond when ten thousand calls wait: it counts all of them, but lists at most ``MOST_ROWS`` holders and waiters.
+``store.uses`` does the same for all objects of the ensemble.
 """
 
 from __future__ import annotations

@@ -21,14 +21,14 @@ PICKLE_DEPTH = 8000
 
 
 def even_stack() -> int:
-    """Leave exactly ``DEPTH`` calls to the caller. Return the recursion limit that it must restore afterwards.
+    """Set the recursion limit so that exactly ``DEPTH`` more calls fit. Return the old limit, to be restored later.
 
-    How deep a method may recurse depends on how much of the stack its callers use, and what it changed before its
-    RecursionError is part of the state. A replica that executes on its event loop would differ from one that uses a
-    thread. So the recursion limit is moved while user code runs.
+    How deeply a method can recurse depends on how much of the stack is in use when it starts. The changes that it made
+    before its RecursionError are part of the state. So a replica that replays a call from deeper in its stack than the
+    others would diverge from them, unless the limit is moved while user code runs.
 
-    Frames do not tell how much of the stack is in use, since some C calls count and have none. Python says it only when
-    it refuses a limit: "cannot set the recursion limit to 1 at the recursion depth 17".
+    Counting frames does not give the depth in use, because some C calls add to it without having a frame. Python
+    reveals the depth only when it refuses a limit: "cannot set the recursion limit to 1 at the recursion depth 17".
     """
     before = sys.getrecursionlimit()
     try:
@@ -45,7 +45,7 @@ def _limit_after(refusal: str) -> int:
 
 @contextmanager
 def deep_stack() -> Iterator[None]:
-    """Let the body pickle deeply nested objects."""
+    """Raise the recursion limit for a ``with`` block that pickles deeply nested objects."""
     before = sys.getrecursionlimit()
     sys.setrecursionlimit(max(before, PICKLE_DEPTH))
     try:
@@ -68,9 +68,9 @@ def has_memory() -> bool:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether ``error`` is a MemoryError of this process alone, and so no answer.
+    """Return whether ``error`` means that this process has run out of memory. It must not become a call's answer then.
 
-    Other replicas may have had enough memory. If some is left, the call asked for more than any machine has, and fails
-    alike on all replicas.
+    Other replicas may have had enough memory for the call. But if this process still has memory after a MemoryError,
+    the call must have asked for more than any machine has. Such a call fails alike on all replicas.
     """
     return issubclass(type(error), MemoryError) and not has_memory()

@@ -34,9 +34,9 @@ OPERATORS = frozenset(
 
 
 class OnClass:
-    """An attribute that ``@replicated`` adds to a class in client processes. Replicas get the class without it.
+    """An attribute such as ``remote``, which ``@replicated`` adds to a class. Replicas get the class without it.
 
-    Instances and subclasses see the class's own attribute of that name.
+    If the class has its own attribute of that name, instances and subclasses still see that one.
     """
 
     def __init__(self, cls: type, name: str) -> None:
@@ -120,8 +120,8 @@ def blocking(method: _F) -> _F:
 def takes(method: _F) -> _F:
     """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
 
-    Nobody else can have that meanwhile, so dropping the ``ObjectRef`` of an unfinished call cancels it, as
-    ``ray.cancel`` does. Calls of other methods go on, as Ray's own do.
+    Nobody else can have what the call takes. So dropping the ``ObjectRef`` of an unfinished call cancels the call, as
+    ``ray.cancel`` does. Calls of other methods go on when their refs are dropped, as calls of a Ray actor do.
     """
     setattr(method, _TAKES, True)
     return blocking(method)
@@ -147,9 +147,9 @@ def awaits_loss(method: _F) -> _F:
 
 
 def in_caller(method: _F) -> _F:
-    """Mark a method that handles run in the caller's process, by calls of other methods.
+    """Mark a method that a handle carries out in the caller's process, by calling other methods of the object.
 
-    Handles find how in ``client.blocks.IN_CALLER``. The marked method itself raises ``OnlyByHandle``.
+    The implementation is in ``client.blocks.IN_CALLER``. The marked method itself raises ``OnlyByHandle``.
     """
     setattr(method, _IN_CALLER, True)
     return method
@@ -179,9 +179,9 @@ def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
     ``handle.method.options(timeout=...)``.
 
     A guard may also see arguments of the call, by naming them: ``@when(lambda self, n: len(self.items) >= n)`` above
-    ``def take(self, n, into=None)``. Such guards cost more: after each call of the object they are evaluated for all
-    different arguments that calls wait with. At most ``runtime.waiting.MAX_DIFFERENT`` of these may wait at one object;
-    Overloaded is raised beyond that.
+    ``def take(self, n, into=None)``. Such guards cost more: after each call of the object, the guard is
+    evaluated once for each different set of arguments among the waiting calls. At most 1,000 different sets may wait in
+    one object (``runtime.guards.MAX_DIFFERENT``). Further calls raise Overloaded.
     """
     if not callable(guard):
         raise TypeError(f"@when takes a function of the object, such as lambda self: self.items; not {guard!r}")
@@ -200,7 +200,7 @@ class Guard(NamedTuple):
     """The guard of one method, and which arguments of a call it sees."""
 
     function: Callable[..., Any]
-    #: Names of the arguments that the guard sees; None is all, as they were given.
+    #: The names of the arguments that the guard sees. None if it takes all of them, as the caller gave them.
     wanted: tuple[str, ...] | None
     #: The method's positional parameters in order, and its defaults.
     parameters: tuple[str, ...]
@@ -248,7 +248,7 @@ def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
 
 
 def completed(coroutine: Any) -> Any:
-    """Return the result of an ``async def`` that never suspends; any other value as it is."""
+    """Run a coroutine that never suspends, and return its result. Return any other value unchanged."""
     if type(coroutine) is not CoroutineType:
         return coroutine
     try:
@@ -313,7 +313,7 @@ def method_flags(cls: type) -> dict[str, int]:
 
 
 def check_names(cls: type, methods: Mapping[str, int]) -> None:
-    """Refuse methods that could not be called, because handles have attributes of their own by these names."""
+    """Raise ConfigurationError for a method that handles would hide behind an attribute of their own."""
     for name, flags in methods.items():
         if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
             raise ConfigurationError(
@@ -344,9 +344,9 @@ def with_command(
     """Insert ``_concoord_command`` where the bound method expects it. Returns the positional arguments."""
     if args:
         named = [name for name, each in inspect.signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
-        place = named.index(COMMAND) if COMMAND in named else len(args)
-        if place < len(args):
-            return (*args[:place], command, *args[place:])
+        position = named.index(COMMAND) if COMMAND in named else len(args)
+        if position < len(args):
+            return (*args[:position], command, *args[position:])
     kwargs[COMMAND] = command
     return args
 

@@ -55,9 +55,9 @@ def _sendable(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()  # The text may contain a lone surrogate.
 
 
-def signature_of(told: Help) -> inspect.Signature:
+def signature_of(described: Help) -> inspect.Signature:
     """Rebuild a method's signature from its ``Help``. Raises ValueError if it has none."""
-    if told.parameters is None:
+    if described.parameters is None:
         raise ValueError("no signature found")
     parameters = [
         inspect.Parameter(
@@ -66,9 +66,9 @@ def signature_of(told: Help) -> inspect.Signature:
             default=_read(each.default),
             annotation=_as_is(each.annotation),
         )
-        for each in told.parameters
+        for each in described.parameters
     ]
-    return inspect.Signature(parameters, return_annotation=_as_is(told.returns))
+    return inspect.Signature(parameters, return_annotation=_as_is(described.returns))
 
 
 class _AsIs(str):

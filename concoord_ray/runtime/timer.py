@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from typing_extensions import override
+
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
@@ -17,7 +19,7 @@ LONGEST_DELAY_S = 1e9
 
 
 class CallbackFailed(Exception):
-    """A timer's callback has raised the cause of this exception, and there is no caller to receive it."""
+    """A timer's callback has raised an error that no caller can receive. The error is the ``__cause__``."""
 
 
 @stored("Timer")
@@ -39,8 +41,8 @@ class Timer(Primitive):
         current().effects.changing()
         self._alarm.deadline_ns = None
 
+    @override
     def _rings(self, alarm: Alarm) -> None:
-        """See ``Primitive``."""
         effects = current().effects
         if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):
             return
@@ -58,12 +60,12 @@ class Timer(Primitive):
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
     """Run ``callback(*args)`` once, after ``seconds``; for replicated methods. Usually it is a method of ``self``.
 
-    The callback runs in the log, like a call, whichever members have died meanwhile; then ``@when`` guards are
-    evaluated again. It is never early. Time in which the whole ensemble was stopped does not count. The timers of an
-    object's methods end when it is deleted.
+    The callback runs in the log like a call, whichever members have died meanwhile. Afterwards ``@when`` guards are
+    evaluated again. The callback never runs early, and the time in which the whole ensemble was stopped is not counted.
+    If the callback is a method of an object that was deleted, it does not run.
 
-    The callback has no caller, so it cannot wait. If it raises, it is undone and the object is quarantined;
-    after ``concoord.upgrade`` it runs again: a method with its new code, a lambda with its old.
+    The callback has no caller, so it cannot wait. If it raises, its changes are undone and the object is quarantined.
+    After ``concoord.upgrade`` the callback runs again: a method with its new code, and a lambda with its old code.
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")

@@ -1,15 +1,14 @@
-"""Wait queues inside the replicated state, and what is built on them: deadlines, primitives, guarded methods.
+"""Wait queues inside the replicated state. Primitives and guarded methods are built on them.
 
-A blocked call is **parked**: it occupies no thread and no slot, only a place in a ``WaitQueue``. A later command (a
-release, a notify, a timer, the end of a session) takes its waiter out and answers it. Primitives act on the state
-machine around them only through ``Effects``.
+A call that has to wait is **parked**: it occupies no thread and no slot, only a ``Waiter`` in a ``WaitQueue``. A later
+command (a release, a notify, a timer, the end of a session) takes the waiter out and answers the call.
 
 Invariants:
 
-- a parked waiter is in exactly one queue (or in each of ``SeveralQueues``), and its session lists it under its seq;
-- whatever ends the waiting (wake, timeout, cancel, expiry, deletion) removes it from both at once, so that nothing is
-  granted to a call that has gone;
-- queues are in order of arrival in the log, so every replica wakes the same waiter.
+- A waiter is in exactly one queue, or in each queue of one ``SeveralQueues``. Its session lists it under its seq.
+- When the waiting ends (by a wake-up, timeout, cancellation, expiry or deletion), the waiter leaves its queue and its
+  session at once. So nothing is granted to a call that has gone.
+- Queues are in order of arrival in the log, so every replica wakes the same waiter.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from typing_extensions import override
+
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
-
-# Primitives, and the FIFO queue that their calls wait in.
 
 
 @stored("Parked")
@@ -63,7 +62,8 @@ class WaitQueue:
         """Park the current call. Its method must return this result. ``timeout_s`` counts in ensemble time."""
         context = current()
         now_ns = context.effects.time_ns
-        # Always in the future: the present stamp is in the log already, so no other would be proposed for it.
+        # The deadline must be in the future. The present time is in the log already, so the leader would propose no new
+        # time stamp for it, and the call would never time out.
         deadline_ns = None if timeout_s is None else now_ns + max(1, int(timeout_s * 1e9))
         waiter = Waiter(context, self, primitive, note, now_ns, deadline_ns)
         context.effects.parked(waiter)
@@ -80,7 +80,7 @@ class WaitQueue:
         return next(iter(self._waiters.values()), None)
 
     def turn(self) -> Waiter | None:
-        """Return the first waiter that its session lists, and drop copies of waiters before it."""
+        """Return the waiter whose turn it is, or None. Drop copies of waiters that were made with ``pickle``."""
         if not self._waiters:
             return None
         while (waiter := self.first()) is not None and not current().effects.waits(waiter):
@@ -100,7 +100,7 @@ class WaitQueue:
 
     @staticmethod
     def wake(waiter: Waiter, result: Any) -> None:
-        """Answer a waiter that was taken out."""
+        """Answer the call of a waiter that was taken out of its queue."""
         current().effects.answer(waiter, result)
 
 
@@ -114,14 +114,14 @@ class SeveralQueues(WaitQueue):
         super().__init__()
         self._queues = tuple(queues)
 
+    @override
     def append(self, waiter: Waiter) -> None:
-        """See ``WaitQueue``."""
         for queue in self._queues:
             queue.append(waiter)
         super().append(waiter)
 
+    @override
     def remove(self, waiter: Waiter) -> None:
-        """See ``WaitQueue``."""
         super().remove(waiter)
         for queue in self._queues:
             queue.remove(waiter)

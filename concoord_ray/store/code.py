@@ -1,10 +1,14 @@
-"""The code of an executor, which snapshots store once and apart from the data of the objects that use it.
+"""The users' code in a state machine. A snapshot stores it once, apart from the data of the objects that use it.
 
-A ``Code`` is a class with all that it reaches and that was sent by value. Snapshots pickle it as it is in memory, so
-they keep what methods have changed in class attributes and globals. Data refer to its ``Parts`` by name. So data can be
-loaded with other code, in an upgrade, even if the old code cannot be loaded any more, as under another Python.
+A ``Code`` is one class together with all classes, functions and globals that it uses and that were sent by value. A
+snapshot pickles a ``Code`` as it is in memory, including the changes that methods have made to class attributes and
+globals.
 
-Invariant: a ``Code`` is in the library exactly while a group lists it, which only the log decides.
+The functions and variables of a ``Code`` are its **parts**. Each part has a name, such as "shop:Shop.sell", and the
+pickled data of objects refer to parts by these names. So an upgrade can load the data with new code, even if the old
+code cannot be loaded any more, as under another version of Python.
+
+Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. That depends only on the log.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptor
 from typing import Any, TypeVar
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.pickling.bytecode import nested_code, variables_of
 from concoord_ray.pickling.digest import PLAIN, digest
@@ -38,11 +43,11 @@ from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import functions
 
-#: Begins the name of a class that was defined in a function.
+#: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
-#: Nodes of a variable that count when it is compared with its first value.
-_NODES = 20_000
-#: Levels of lists, tuples and dicts in a variable whose items have names of their own.
+#: The budget of the digest by which a variable is compared with its initial value.
+_BUDGET = 20_000
+#: Items of nested lists, tuples and dicts in a variable get names of their own, down to this depth.
 _LEVELS = 3
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
@@ -53,7 +58,7 @@ class StoredCode(msgspec.Struct, frozen=True):
 
     id: bytes
     #: "module:Class".
-    place: str
+    full_name: str
     #: The pickle of the class, and of the list of all classes that it reaches. Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load it; None if it was not sent by value.
@@ -62,14 +67,15 @@ class StoredCode(msgspec.Struct, frozen=True):
     initial: dict[str, bytes] = {}
     #: The variables that methods have changed since.
     changed: tuple[str, ...] = ()
-    #: Pickles of these, and of the parts that data refer to. They are loaded only with other code.
+    #: Pickles of the changed variables, and of the parts that data refer to, by name. They are needed when the data are
+    #: loaded with other code, or when the part no longer exists.
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes it uses.
     installed: tuple[str, ...] = ()
 
 
 class Code:
-    """A class with all that it reaches. ``cls`` is None until it is loaded."""
+    """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
 
     __slots__ = ("classes", "cls", "id", "interface", "names", "stored", "users")
 
@@ -77,55 +83,57 @@ class Code:
         self.id = stored.id
         self.stored = stored
         self.cls: Any = None
-        #: The classes that were sent by value: all by id, and those that have one by name.
+        #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}
+        #: The same classes by full name, if they have one.
         self.names: dict[str, Any] = {}
-        #: The methods' flags and the description, which the class's objects share.
+        #: The method flags and the ``About`` that all objects of the class share.
         self.interface: tuple[dict[str, int], About] | None = None
+        #: How many times the library has retained it.
         self.users = 0
 
     @classmethod
     def of(cls, code_id: bytes, received: type) -> Code:
-        """Return the code of a class that has just arrived."""
+        """Return a new ``Code`` for a class that has just arrived."""
         collector = ClassCollector()
         collector.dump(received)
         parts = Parts(collector.classes)
         initial = {name: parts.digest(name) for name in parts.variables}
-        place = f"{received.__module__}:{received.__qualname__}"
+        full_name = f"{received.__module__}:{received.__qualname__}"
         python = PYTHON if collector.classes else None
-        code = cls(StoredCode(code_id, place, python=python, initial=initial, installed=tuple(collector.installed)))
+        code = cls(StoredCode(code_id, full_name, python=python, initial=initial, installed=tuple(collector.installed)))
         code.set(received, collector.classes)
         return code
 
     @property
     def origin(self) -> str:
         """The class as "module.Class"."""
-        return self.stored.place.replace(":", ".")
+        return self.stored.full_name.replace(":", ".")
 
     @property
     def is_runnable(self) -> bool:
-        """Whether it is for this version of Python."""
+        """Whether this version of Python can run the code."""
         return self.stored.python in (None, PYTHON)
 
     def interface_of(self, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
-        """Return the arguments, or equal ones that the class's other objects have already."""
+        """Return the arguments; or, to save memory, equal ones that other objects of the class already have."""
         if self.interface is None or self.interface != (methods, about):
             self.interface = methods, about
         return self.interface
 
-    def uses(self, place: str) -> bool:
-        """Return whether it has its own class of a name, or may import one."""
-        return place in self.names or package_of(place) in self.stored.installed
+    def uses(self, full_name: str) -> bool:
+        """Return whether the code has its own class of this name, or uses that class's installed package."""
+        return full_name in self.names or package_of(full_name) in self.stored.installed
 
     def check_variables(self, instance: Any) -> None:
-        """Raise TypeError if a class attribute or global holds a new object, or a primitive."""
+        """Raise TypeError if a class attribute or global refers to the new object ``instance``, or to a primitive."""
         for name, value in Parts(self.classes.values()).values.items():
             if value is instance or issubclass(type(value), Primitive):
                 raise state_in_code(name, value)
 
     def all_names(self) -> dict[str, Any]:
-        """Return ``names``, and the classes that were defined in functions, as far as their names tell them apart."""
-        local = [(LOCAL + name_of(each), each) for each in self.classes.values() if not version_of(each).place]
+        """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
+        local = [(LOCAL + name_of(each), each) for each in self.classes.values() if not version_of(each).full_name]
         counts = Counter(name for name, _ in local)
         return {**self.names, **{name: each for name, each in local if counts[name] == 1}}
 
@@ -133,12 +141,12 @@ class Code:
         """Set the loaded classes."""
         self.cls = cls
         self.classes = {version_of(each).id: each for each in classes}
-        self.names = {version_of(each).place: each for each in reversed(self.classes.values())}
+        self.names = {version_of(each).full_name: each for each in reversed(self.classes.values())}
         self.names.pop("", None)
 
 
 def state_in_code(where: str, value: Any) -> TypeError:
-    """Return the error for state of a group in code, of which a snapshot would restore a copy."""
+    """Return the error for a class attribute or global that refers to state, which a restore would copy."""
     return TypeError(
         f"{where} holds a {type(value).__name__}, which is the state of a replicated object, and cannot be a part of "
         f"its code: keep it in an attribute of self"
@@ -146,19 +154,21 @@ def state_in_code(where: str, value: Any) -> TypeError:
 
 
 class ClassCollector(StatePickler):
-    """Finds the classes in a value that were sent by value, and the packages of the others."""
+    """Finds the classes in a value that were sent by value, and the packages of its installed classes."""
 
     def __init__(self) -> None:
         super().__init__(ChunkedBytes())
         self.classes: list[Any] = []
         self.installed: dict[str, None] = {}
 
+    @override
     def _reduce_code(self, obj: Any) -> Any:
         reduced = super()._reduce_code(obj)
         if reduced is NotImplemented and issubclass(type(obj), type) and is_of_library(obj.__module__):
             self.installed[package_of(obj.__module__)] = None
         return reduced
 
+    @override
     def _class_id(self, obj: Any, drawn: str) -> Any:
         version = sent_version(obj)
         if version is not None and type(version.id) is bytes:  # Else a method has created it.
@@ -167,7 +177,7 @@ class ClassCollector(StatePickler):
 
 
 class Library:
-    """The codes that groups use, in order of arrival."""
+    """Every ``Code`` that some group uses, in order of arrival."""
 
     def __init__(self, stored: Iterable[StoredCode] = ()) -> None:
         self.codes = {each.id: Code(each) for each in stored}
@@ -176,19 +186,22 @@ class Library:
         self._counts: Counter[Any] = Counter()
 
     def code_for(self, code_id: bytes, pickled: bytes) -> Code:
-        """Return the code of a class in a command: the library's if it is loaded or has state, else a new one."""
+        """Return the ``Code`` for a pickled class in a command.
+
+        That is the library's ``Code`` if it is loaded, or if methods have changed its variables. Otherwise it is new.
+        """
         known = self.codes.get(code_id)
         if known is not None and (known.cls is not None or (known.stored.changed and known.is_runnable)):
             return self.load(known)
         return Code.of(code_id, ClassTable(self.by_id).load(pickled))
 
     def code_of(self, cls: type) -> Code:
-        """Do the same for a class that is unpickled already."""
+        """Return the ``Code`` for an unpickled class: the library's if that is loaded, and else a new one."""
         known = self.codes.get(version_of(cls).id)
         return known if known is not None and known.cls is not None else Code.of(version_of(cls).id, cls)
 
     def retain(self, code: Code) -> Code:
-        """Count a group that uses a code. Returns the library's own ``Code`` of that id."""
+        """Count one more user of a ``Code``, and add it if it is new. Return the library's ``Code`` of that id."""
         known = self.codes.get(code.id)
         if known is None:
             known = self.codes[code.id] = code
@@ -201,7 +214,7 @@ class Library:
         return known
 
     def adopt(self, code: Code) -> Code:
-        """Do the same for another library's code, which is not loaded, and whose copies the group's data may need."""
+        """Retain an unloaded ``Code`` of another library, with its ``copies``, which a group's data may need."""
         known = self.retain(code)
         stored = code.stored if known.cls is None else known.stored
         known.stored = msgspec.structs.replace(stored, copies={**known.stored.copies, **code.stored.copies})
@@ -218,11 +231,11 @@ class Library:
                     del self._counts[id_], self.by_id[id_]
 
     def load(self, code: Code) -> Code:
-        """Load a code of this library if it is not loaded. Raises OtherPython, or whatever unpickling it raises."""
+        """Unpickle a ``Code`` unless it is loaded. Raises OtherPython, or whatever unpickling raises."""
         if code.cls is None:
             stored = code.stored
             if not code.is_runnable:
-                raise OtherPython(code.origin, stored.python or (), stored.place)
+                raise OtherPython(code.origin, stored.python or (), stored.full_name)
             code.set(*ClassTable(self.by_id).load(stored.pickled))
             self._add_classes(code)
         return code
@@ -233,11 +246,11 @@ class Library:
 
 
 class Parts:
-    """The functions and variables of classes, by names such as "shop:Shop.sell" and "shop:PRICES"."""
+    """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
 
     def __init__(self, classes: Iterable[Any]) -> None:
         self.values: dict[str, Any] = {}
-        #: The class or the dict of globals that has each variable, and its name there.
+        #: For each variable: the class or the dict of globals that contains it, and its key there.
         self.variables: dict[str, tuple[Any, str]] = {}
         #: The dicts of globals.
         self.namespaces: dict[str, dict[str, Any]] = {}
@@ -255,19 +268,22 @@ class Parts:
 
     def digest(self, name: str) -> bytes:
         """Return the digest of a variable's value."""
-        return digest(self.values[name], budget=_NODES, seed=0)
+        return digest(self.values[name], budget=_BUDGET, seed=0)
 
     def assign(self, name: str, value: Any) -> None:
         """Set a variable."""
-        holder, key = self.variables[name]
+        container, key = self.variables[name]
         self.values[name] = value
-        if type(holder) is dict:
-            holder[key] = value
+        if type(container) is dict:
+            container[key] = value
         else:
-            setattr(holder, key, value)
+            setattr(container, key, value)
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
-        """Yield the values whose identity pickling would not keep. The shortest name of each comes last."""
+        """Yield (name, value) of the parts that data must refer to by name, because a copy would not be the same.
+
+        If a value has several names, the shortest comes last.
+        """
         for name in sorted(self.values, key=len, reverse=True):
             value = self.values[name]
             kind = type(value)
@@ -282,11 +298,11 @@ class Parts:
         self._seen.add(key)
         return is_new
 
-    def _add_variable(self, prefix: str, holder: Any, key: str, value: Any) -> None:
-        if self._is_new((identity(holder), key)):
+    def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
+        if self._is_new((identity(container), key)):
             name = self._add(prefix + key, value)
             if not issubclass(type(value), _NO_VARIABLES):
-                self.variables[name] = holder, key
+                self.variables[name] = container, key
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
         name, kind = _unused(name, self.values), type(value)
@@ -315,7 +331,8 @@ class Parts:
             self._add(f"{name}({key})", value)
         nested = list(nested_code(function.__code__))
         totals = Counter(each.co_name for each in nested)
-        for each in nested:  # With the total in the name, an added lambda is not taken for another one.
+        # The name includes the total, so that a lambda is not mistaken for another after one was added.
+        for each in nested:
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
 
 

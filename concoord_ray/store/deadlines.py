@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from concoord_ray.runtime.context import Alarm, Waiter
 
-#: The heap is not cleaned while it has fewer timers than this.
+#: The heap is not cleaned while it has fewer deadlines than this.
 _SLACK = 64
 
 
@@ -25,15 +25,15 @@ class _Deadline(NamedTuple):
 class Deadlines:
     """The deadlines of parked calls and alarms, in ensemble time.
 
-    A timer is dead once the ``deadline_ns`` of its waiter or alarm has changed. Timers come due in the order of their
-    deadlines, equal ones in the order in which they were set. Dead timers are removed when they come up, and all at
-    once when the heap has doubled, which bounds memory by the live ones.
+    Deadlines come due in order of time, and equal ones in the order in which they were set. A deadline in the heap is
+    *live* until the ``deadline_ns`` of its waiter or alarm changes. Dead ones are removed when they reach the top, and
+    all at once when the heap has doubled. So memory is proportional to the number of live deadlines.
     """
 
     def __init__(self) -> None:
         self._heap: list[_Deadline] = []
         self._order = 0
-        #: Size of the heap at which dead timers are removed.
+        #: Size of the heap at which dead deadlines are removed.
         self._limit = _SLACK
 
     def __len__(self) -> int:
@@ -49,7 +49,7 @@ class Deadlines:
         return [timer.of for timer in sorted(self._heap) if timer.is_live]
 
     def reset(self, live: Iterable[Waiter | Alarm]) -> None:
-        """Replace all timers by the deadlines of these."""
+        """Replace all deadlines by those of these waiters and alarms."""
         self._heap = []
         for each in live:
             self.set(each)

@@ -1,11 +1,16 @@
-"""The data of one group as bytes, without its code; and back.
+"""Pickle and unpickle the data of one group, without its code.
 
-They are a series of pickles with one memo: (instances by id, guard queues by id, targets); then any number of
-(object, attributes) if the graph had to be written out of order; and last a dict of the deleted members' instances.
-Code is referred to as (code id, reference), where a reference is one of:
+The data are a series of pickles that share one memo:
+
+1. (instances by object id, guard queues by object id, targets of inbound references);
+2. any number of (object, attributes), if ``_OutOfOrder`` wrote the data;
+3. the instances of deleted objects that are still referred to, by object id.
+
+Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
+way are the **exports** of the ``Code``. A reference is one of:
 
 - ``("class", version id, "module:Class", fields)``
-- ``("part", name)``: a function or the value of a variable; see ``library.Parts``
+- ``("part", name)``: a function, or the value of a variable; see ``code.Parts``
 - ``("globals", name)``: the globals of a function that a method has created
 """
 
@@ -21,6 +26,7 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
@@ -41,26 +47,26 @@ from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_c
 from concoord_ray.store.groups import Group, Record
 
 Reference = tuple[Any, ...]
-#: References to code, by identity.
+#: (id of a ``Code``, reference) for each class, function or variable that it exports, by identity.
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 
 
 class Loaded(NamedTuple):
-    """The data of a group."""
+    """The unpickled data of a group."""
 
-    #: By id, also of deleted members.
+    #: By object id, including deleted objects.
     instances: dict[int, Any]
-    #: By id, if calls wait in them.
+    #: By object id, for the objects in which calls wait.
     guards: dict[int, GuardQueue]
     targets: list[Any]
 
 
 class Reached(NamedTuple):
-    """The contents of data."""
+    """The things that some objects of a group refer to, directly or indirectly."""
 
     objects: set[int]
-    #: The objects that have created the primitives.
+    #: The ids of the objects that created the primitives.
     owners: set[int]
     #: The classes that are not in the group's code.
     classes: list[type]
@@ -68,11 +74,13 @@ class Reached(NamedTuple):
 
 @stored("supplied")
 def _supplied(what: str, *args: Any) -> Any:
+    """Stand in a pickle for something that is not in the data. ``Reader._supply`` is called instead."""
     raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {what}")
 
 
 @stored("bound")
 def _bound(instance: Any, name: str) -> MethodType:
+    """Restore a bound method by its name, so that it runs the new code after an upgrade."""
     return MethodType(getattr(type(instance), name, partial(_removed, name)), instance)
 
 
@@ -82,7 +90,7 @@ def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
 
 
 class _Output:
-    """The file of a pickler that writes one group after another. Each chunk restarts the group's timeout."""
+    """The file of a pickler that writes one group after another. Each chunk tells the supervisor that it progresses."""
 
     def __init__(self) -> None:
         self.data = ChunkedBytes()
@@ -94,11 +102,12 @@ class _Output:
 
 
 class _Input(ChunkedReader):
-    """The file of an unpickler. Each chunk restarts the group's timeout."""
+    """The file of an unpickler. Each chunk tells the supervisor that it progresses, which restarts the timeout."""
 
     __slots__ = ("object_id",)
     object_id: int
 
+    @override
     def read(self, size: int, /) -> bytes:
         if size > 8:  # Not the first bytes of a frame.
             mark(self.object_id, "__setstate__")
@@ -106,7 +115,7 @@ class _Input(ChunkedReader):
 
 
 class _DataPickler(StatePickler):
-    """Pickles the data of one group after another, with references for what is in ``exports``."""
+    """Pickles the data of one group after another. For anything in ``exports`` it writes a reference."""
 
     def __init__(self, writer: Writer) -> None:
         self._output = _Output()
@@ -114,21 +123,22 @@ class _DataPickler(StatePickler):
         self._writer = writer
         self._runs_to_restore: dict[type, bool] = {}
         self._by_name: dict[int, tuple[Any, Any]] = {}
-        #: The members and the ids of deleted ones, by the identity of their instances.
-        self._members: dict[int, Record] = {}
+        #: The records of the group's objects, and the ids of its deleted objects, by the identity of their instances.
+        self._records: dict[int, Record] = {}
         self._deleted: dict[int, int] = {}
         self.exports: _Exports = {}
-        #: Whether loading the last data runs user code.
+        #: Whether unpickling the most recently written data runs user code.
         self.restores_itself = False
-        #: The instances of members and deleted members in the last data, and the objects whose primitives are in them.
+        #: The replicated objects, also deleted ones, that the most recently written data contain, by object id.
         self.reached: dict[int, Any] = {}
+        #: The ids of the objects whose primitives those data contain.
         self.owners: set[int] = set()
         self.classes: list[type] = []
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle a value of a group."""
         self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.members))
-        self._members = {identity(record.instance): record for record in group.members.values()}
+        self._records = {identity(record.instance): record for record in group.members.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
         self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
         self.restores_itself, self.reached, self.owners = False, {}, set()
@@ -140,6 +150,7 @@ class _DataPickler(StatePickler):
             self._memories.clear()
         return self._output.data
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
         kind, at = type(obj), identity(obj)
         if at in self._by_name:
@@ -163,10 +174,10 @@ class _DataPickler(StatePickler):
         reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
         if at in self._deleted:
             self.reached[self._deleted[at]] = obj
-        elif at in self._members:
-            self.reached[self._members[at].info.object_id] = obj
+        elif at in self._records:
+            self.reached[self._records[at].info.object_id] = obj
             if reduced is NotImplemented and kind not in self.dispatch_table:
-                return _reduce_member(self._members[at])
+                return _reduce_object(self._records[at])
         return reduced
 
     def _reference(self, at: int) -> tuple[bytes, Reference]:
@@ -190,7 +201,7 @@ class _DataPickler(StatePickler):
 
 
 class _Globals(NamedTuple):
-    """Stands for exported globals."""
+    """Pickles as a reference to a dict of globals in a ``Code``."""
 
     code_id: bytes
     reference: Reference
@@ -199,8 +210,8 @@ class _Globals(NamedTuple):
         return _supplied, ("code", *self)
 
 
-def _reduce_member(record: Record) -> Any:
-    """Reduce a replicated object without naming its class, so that it alone can be given another."""
+def _reduce_object(record: Record) -> Any:
+    """Reduce a replicated object without naming its class, so that an upgrade can give it alone another class."""
     reduced = record.instance.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     make, args, *state = reduced
     whose = record.info.object_id, record.code.id
@@ -210,20 +221,21 @@ def _reduce_member(record: Record) -> Any:
 
 
 class _LinkingPickler(_DataPickler):
-    """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. Three times as slow."""
+    """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. It is three times as slow."""
 
     def persistent_id(self, obj: Any) -> Any:
         return self._reference(identity(obj)) if identity(obj) in self.exports else None
 
 
 class _OutOfOrder(_LinkingPickler):
-    """Pickles all instances before their attributes, except for those that define how they are restored.
+    """Pickles all instances first and their attributes later, except for instances that define how they are restored.
 
-    Pickle recurses, and sets an object's attributes after everything that they refer to. So a linked list of some
-    hundred entries exceeds Python's stack, and two keys with their own ``__hash__`` that are in each other's dicts are
-    hashed before they have attributes. Such a state is pickled in this way, several times more slowly: the attributes
-    follow as further pickles of (object, state). An instance with its own hash gets at once the
-    attributes that are hashable, as its hash may need them.
+    Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
+    That fails in two cases. A linked list of a few hundred entries exceeds Python's stack. And two keys with their own
+    ``__hash__``, each in a dict of the other, are hashed before they have attributes.
+
+    This pickler handles both, but is several times slower. It writes the attributes as further pickles of (object,
+    state). An instance with its own ``__hash__`` gets its hashable attributes at once, since the hash may need them.
     """
 
     def __init__(self, writer: Writer) -> None:
@@ -235,10 +247,11 @@ class _OutOfOrder(_LinkingPickler):
         while self._later:
             super().dump(self._later.popleft())
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
         kind: Any = type(obj)
-        is_member = identity(obj) in self._members
+        is_member = identity(obj) in self._records
         if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
             return reduced
         make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -255,7 +268,7 @@ class _OutOfOrder(_LinkingPickler):
 
 
 def _halves(state: Any) -> tuple[Any, Any]:
-    """Return the attributes and slots of a state, None for either if there are none."""
+    """Split a pickled state into attributes and slots. Either is None if there are none."""
     return state if isinstance(state, tuple) else (state, None)
 
 
@@ -277,13 +290,14 @@ def fill(obj: Any, state: Any) -> None:
 
 
 class _StoredCodePickler(StatePickler):
-    """Pickles a ``Code``. Raises TypeError if it holds something of a group, of which it would restore a copy."""
+    """Pickles a ``Code``. Raises TypeError if the code refers to a group's state, which a restore would copy."""
 
     def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
         super().__init__(file)
         self.restores_itself = False
         self._is_of_group = is_of_group
 
+    @override
     def reducer_override(self, obj: Any) -> Any:
         if self._is_of_group(obj):
             raise state_in_code("a class attribute or global", obj)
@@ -293,13 +307,13 @@ class _StoredCodePickler(StatePickler):
 
 
 class Writer:
-    """Writes loaded groups, and then their code. Nothing may execute meanwhile."""
+    """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use."""
 
     def __init__(self, library: Library, effects: Effects) -> None:
         self.effects = effects
-        #: The names of the parts that data refer to, by the id of their code.
+        #: The names of the parts that the data refer to, by the id of their ``Code``.
         self.referred: dict[bytes, dict[str, None]] = {}
-        #: The names of bytecode, by identity.
+        #: The name that ``Parts`` gives to each bytecode object, by identity.
         self.bytecode: dict[int, str] = {}
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
@@ -307,7 +321,7 @@ class Writer:
         self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
 
     def write(self, group: Group, targets: Sequence[Any]) -> ChunkedBytes:
-        """Return a group's data. They are loaded once if that runs user code. Raises SnapshotFailed."""
+        """Return a group's data. If unpickling them runs user code, try that once first. Raises SnapshotFailed."""
         try:
             return self._write(group, _contents(group.members, targets))
         except MemoryError:
@@ -316,7 +330,7 @@ class Writer:
             raise failure(error, _instances(group)) from error
 
     def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
-        """Return what a snapshot of these members and targets would hold. Raises whatever pickling raises."""
+        """Return what the objects ``roots`` and the targets refer to. Raises whatever pickling raises."""
         pickler = _OutOfOrder(self)
         self._pickle(pickler, group, _contents({each: group.members[each] for each in roots}, targets))
         return Reached(set(pickler.reached), pickler.owners, pickler.classes)
@@ -366,7 +380,10 @@ class Writer:
         return self._exports[codes]
 
     def with_copies(self, code: Code, user: Group) -> StoredCode:
-        """Return what is needed to load the data written so far without this code. ``user`` is a group that has it."""
+        """Return the stored form of a ``Code``, with copies of the parts that have changed or that data refer to.
+
+        With these copies, the data written so far can be loaded without this code. ``user`` is a group that uses it.
+        """
         parts, stored = self._reader.parts(code), code.stored
         changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
         copies = dict(stored.copies)
@@ -378,7 +395,10 @@ class Writer:
         return msgspec.structs.replace(stored, changed=changed, copies=copies)
 
     def write_code(self, code: Code, user: Group, is_of_group: Callable[[Any], bool]) -> StoredCode:
-        """Return a code for a snapshot, after the data of all groups. Raises SnapshotFailed, which blames ``user``."""
+        """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
+
+        Raises SnapshotFailed, which blames ``user``, a group that uses the code.
+        """
         if code.cls is None:
             return code.stored
         mark(next(iter(user.members)), "__getstate__", FaultKind.PICKLING)
@@ -406,12 +426,14 @@ def _instances(group: Group) -> list[tuple[Any, Any]]:
 
 
 class _Loading(ReadOnlyEffects):
-    """The effects of code that runs while data are loaded, which each replica does at another time."""
+    """The effects for user code that runs while data are unpickled. Each replica does that at a different time."""
 
     @property
+    @override
     def wall_ns(self) -> int:
         self._refuse("ask for the time")
 
+    @override
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"__setstate__ cannot {what}: it runs outside the log")
 
@@ -436,20 +458,20 @@ class Reader:
         return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
 
     def parts(self, code: Code) -> Parts:
-        """Return the parts of a loaded code."""
+        """Return the parts of a loaded ``Code``."""
         if code not in self._parts:
             self._parts[code] = Parts(code.classes.values())
         return self._parts[code]
 
     def load_code(self, group: Group, code: Code) -> None:
-        """Load a code ahead of the groups that use it. ``group`` is one of them, and gets the blame for a crash."""
+        """Load a ``Code`` before the groups that use it. ``group`` is one of them, and is blamed for a crash."""
         object_id = next(iter(group.members))
         mark(object_id, "__setstate__")
         with loading(self._effects, object_id):
             self._library.load(code)
 
     def load(self, group: Group, data: ChunkedBytes) -> Loaded:
-        """Load data of a group, which stays as it is. Raises whatever unpickling raises."""
+        """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
         self._object_id = next(iter(group.members))
@@ -461,7 +483,7 @@ class Reader:
 
     def _prepare(self, group: Group) -> None:
         for code in group.codes:
-            if code.is_runnable:  # Another Python's code is missed only if the data refer to it.
+            if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
                 self._library.load(code)
 
     def _unpickle(self, data: ChunkedBytes) -> tuple[Any, dict[int, Any]]:

@@ -1,4 +1,4 @@
-"""Groups: objects that may share state, because one was passed to another. Each is stored, and fails, as a whole.
+"""Groups: objects that may share state, because one was passed to another. A group is stored, and fails, as a whole.
 
 Sessions and deadlines live outside the groups, and refer to things inside them: a session to its waiters, to the
 primitives that it holds and to its grants; a deadline to its alarm or waiter. These are the **inbound references** of a
@@ -28,7 +28,7 @@ from concoord_ray.store.code import Code
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session
 
-#: Members that lose their last handle, or are deleted, before a group is searched for those that it has dropped.
+#: A group is searched for unreachable objects after this many of its objects were deleted or lost their last handle.
 FIRST_SEARCH = 32
 
 
@@ -44,35 +44,35 @@ class Stub(Primitive):
 
     @property
     def primitive(self) -> Stub:
-        """As of a waiter, alarm or grant."""
+        """The stub itself, so that it can also stand in for a waiter, an alarm or a grant."""
         return self
 
 
 def owner_of(target: Any) -> int:
-    """Return the id of the object, perhaps a deleted one, that a target belongs to."""
+    """Return the id of the object that a target belongs to. The object may be deleted."""
     object_id: int = (target.primitive if isinstance(target, (Alarm, RevocableGrant)) else target).object_id
     return object_id
 
 
 class Frozen(msgspec.Struct):
-    """The answer of a frozen group to every use, and its targets."""
+    """The answer that a frozen group gives to every call, and the inbound references that were set aside."""
 
     outcome: Outcome
     payload: bytes
-    #: Waiters whose calls have that answer, and which are still in their queues.
+    #: Waiters whose calls were given that answer, but which are still in their queues.
     waiters: list[Any] = []
     #: (deadline, alarm)
     alarms: list[tuple[int, Any]] = []
     #: (scope, primitive)
     holdings: list[tuple[Scope, Any]] = []
-    #: (session, seq, grant) of calls that had their answers.
+    #: (session, seq, grant) of calls that were answered before the group was frozen.
     grants: list[tuple[int, int, Any]] = []
     #: Grants of the waiters' calls, to be given back.
     void_grants: list[Any] = []
 
     @property
     def answer(self) -> Answer:
-        """The answer to every use."""
+        """The answer to every call."""
         return Answer(self.outcome, self.payload)
 
     def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
@@ -89,7 +89,7 @@ class Frozen(msgspec.Struct):
 
 
 class Deleted(NamedTuple):
-    """A deleted member. The others may still have its instance, or its primitives."""
+    """A deleted object. Other objects of its group may still refer to its instance or to its primitives."""
 
     info: ObjectInfo
     #: Returns the instance, or None if nothing refers to it.
@@ -97,30 +97,30 @@ class Deleted(NamedTuple):
 
     @classmethod
     def of(cls, info: ObjectInfo, instance: Any = None) -> Deleted:
-        """Return the record of an instance, which it keeps alive only if it must."""
+        """Return the record of a deleted object. It refers to the instance weakly, if the class allows that."""
         return cls(info, weakref.ref(instance) if type(instance).__weakrefoffset__ else lambda: instance)
 
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """Objects that may share state: a command on one may change any. A group never splits."""
+    """Objects that may share state, so that a command on one may change any of them. A group never splits."""
 
     members: dict[int, Record] = field(default_factory=dict)
     deleted: dict[int, Deleted] = field(default_factory=dict)
-    #: The code of the members and of the values that they were given, in order of arrival.
+    #: The code of the objects, and of the values that they were given, in order of arrival.
     codes: tuple[Code, ...] = ()
     #: The installed packages whose classes it uses.
     installed: tuple[str, ...] = ()
-    #: The pickled data while they are not loaded; empty if there are none.
+    #: The pickled data until they are loaded, and then None. Empty if the data are missing.
     data: ChunkedBytes | None = None
     frozen: Frozen | None = None
-    #: Counts down to the next search for members that nothing refers to.
+    #: Counts down to the next search for objects that nothing refers to.
     until_search: int = FIRST_SEARCH
-    #: The members that the last search has not found.
+    #: The ids of the objects that the last search found unreachable.
     unreached: tuple[int, ...] = ()
 
     def has(self, target: Any) -> bool:
-        """Return whether a target is one of this group."""
+        """Return whether a target belongs to this group."""
         object_id = owner_of(target)
         return object_id in self.members or object_id in self.deleted
 
@@ -129,7 +129,7 @@ class Group:
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
     def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any]) -> None:
-        """Take over loaded data."""
+        """Put unpickled data into the group's records, and replace the stubs of a frozen group by the real targets."""
         for object_id, record in self.members.items():
             record.instance = instances[object_id]
             record.guards = guards.get(object_id, record.guards)
@@ -150,7 +150,7 @@ class Record:
     group: Group
     instance: Any = None
     guards: GuardQueue = field(default_factory=GuardQueue)
-    #: (id, "module:Class") of the classes that it had before, or was given in upgrades.
+    #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
     history: tuple[tuple[bytes, str], ...] = ()
 
     def __post_init__(self) -> None:
@@ -187,7 +187,7 @@ class InboundReferences(NamedTuple):
         return list({identity(target): target for target in found}.values())
 
     def replace(self, replace: Callable[[Any], Any]) -> None:
-        """Replace each target, in its place."""
+        """Make each inbound reference refer to ``replace(target)`` instead of its target."""
         for session in self.sessions.values():
             session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
             session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
@@ -199,7 +199,7 @@ class InboundReferences(NamedTuple):
         self.timers.reset(map(replace, self.timers.live()))
 
     def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
-        """Move a group's alarms, holdings and grants to ``frozen``. Its calls must not be parked any more."""
+        """Move a group's alarms, holdings and grants to ``frozen``. Its parked calls must have been answered before."""
         for alarm in filter(belongs, self.timers.live()):
             frozen.alarms.append((alarm.deadline_ns or 0, alarm))
         if frozen.alarms:
@@ -236,7 +236,7 @@ class InboundReferences(NamedTuple):
 
 
 class Host(Effects, Protocol):
-    """The executor, as its objects see it."""
+    """The state machine, as the object table sees it."""
 
     @property
     def inbound(self) -> InboundReferences:

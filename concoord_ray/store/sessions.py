@@ -1,12 +1,14 @@
 """Sessions: execute each numbered call of a client exactly once, and keep its reply until the client has it.
 
-A session is opened in the log and numbers its commands. For each seq it remembers one state: parked, answered (with the
-reply), or acknowledged (the number only, as part of a range). A seq that arrives again is answered from here, and never
-executed again, whichever leader it was sent to.
+A session is opened in the log, and gives each of its commands a sequence number (seq). For each seq the session
+remembers one of three states: parked; answered, with the reply; or acknowledged, of which only the number is stored, as
+part of a range. A command whose seq arrives again is answered from this record and is never executed again, whichever
+leader it was sent to.
 
-Acknowledgements are per seq, not a low-water mark: one parked acquire would hold it back for hours.
+Each seq is acknowledged by itself. A single low-water mark would not do, since one parked ``acquire`` could hold it
+back for hours.
 
-Sessions also keep the objects without a name that their processes have handles of (``Keepers``).
+Sessions also keep unnamed objects alive while their processes have handles of them (``Keepers``).
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ from concoord_ray.runtime.guards import has_run
 
 
 def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
-    """Return numbers from ``first`` to ``last``, with all that are in ``seqs``, in the time that the shorter takes."""
+    """Return numbers from ``first`` to ``last`` that include all of ``seqs`` in that range.
+
+    The result is either the whole range or a filtered copy of ``seqs``, whichever is quicker to go through.
+    """
     if first == last:
         return (first,)
     span = range(first, last + 1)
@@ -59,7 +64,7 @@ new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...]]], Answer
 
 
 class _EndedCalls(NamedTuple):
-    """Calls of a session that has ended."""
+    """The seqs of the calls that had an effect in a session that has ended."""
 
     executed: Intervals
     #: Calls whose methods had run until they waited, and were then withdrawn.
@@ -67,17 +72,17 @@ class _EndedCalls(NamedTuple):
 
 
 class EndedSessions:
-    """The calls executed by recently ended sessions, so that no late retry is told that it had no effect."""
+    """Remembers the calls of recently ended sessions, so that no late retry is wrongly told that it had no effect."""
 
     def __init__(self, limit: int = 10_000) -> None:
         self._limit = limit
         self._calls: dict[int, _EndedCalls] = {}
         self._has_forgotten = False
-        #: Those that expired while they held nothing and waited for nothing.
+        #: The sessions that expired while they held nothing and waited for nothing.
         self.idle: dict[int, None] = {}
 
     def add(self, session: Session) -> None:
-        """Remember a session that is ending, while its calls still wait. Beyond the limit the oldest is forgotten."""
+        """Remember a session that is ending, while its calls are still parked. Forget the oldest beyond the limit."""
         executed, waited = session.acknowledged, Intervals()
         for seq in session.answers:
             executed.add(seq, seq)
@@ -149,11 +154,11 @@ class Session:
         self.ttl_ns = ttl_ns
         self.description = description
         self.answers: dict[int, Answer] = {}
-        #: Size of ``answers``.
+        #: The size of ``answers`` in bytes.
         self.kept_bytes = 0
         self.acknowledged = Intervals()
         self.parked: dict[int, Waiter] = {}
-        #: The Ray tasks that ended last: a call of theirs that arrives late holds nothing.
+        #: The Ray tasks that ended most recently. A call of theirs that arrives late must not become a holder.
         self.ended_tasks: dict[str, None] = {}
         #: Primitives held by each scope of this session, in the order of acquisition. Primitives of deleted objects
         #: stay listed: another object may have them too.
@@ -169,7 +174,7 @@ class Session:
         return more
 
     def acknowledge(self, acks: tuple[tuple[int, int], ...]) -> int:
-        """Drop answers that the client has, since it will not ask again. Returns by how many bytes they shrank."""
+        """Drop the answers that the client has received. Returns by how many bytes the kept answers shrank."""
         dropped_bytes, answers = 0, self.answers
         for first, last in acks:
             for seq in candidates(answers, first, last):
@@ -187,83 +192,89 @@ class Session:
 
 
 class Keepers:
-    """The holds of each session, and those on each object. Other objects live until they are deleted.
+    """Counts the references from sessions to unnamed objects, which are deleted when their last handle is gone.
 
-    A process holds an object once for each handle that came to it, and each of these **holds** has a number of its own.
-    So a report that arrives again later does no harm.
+    A session has one ``HandleRef`` for each handle that its process has received. Each has a number of its own, so it
+    does no harm if the process reports the same handle twice. Objects that are not listed here are *permanent*: they
+    live until somebody deletes them.
 
-    An object that a process is giving to others is kept by that process alone, until they keep it too. If the process
-    dies before it has reported that, they may or may not have the object: then it is kept until somebody deletes it.
+    While a process is *giving* a handle to other processes, it alone keeps the object alive, until they report their
+    own references. If it dies before it has reported the end of that, nobody knows whether the others have the handle.
+    The object then becomes permanent.
     """
 
     def __init__(self) -> None:
-        #: By session, and whether it is giving the object to others.
+        #: For each session: its references, and whether it is giving each handle to other processes.
         self._of_session: dict[int, dict[HandleRef, bool]] = {}
-        #: By object, session and number.
+        #: For each counted object: (session, number) of its references.
         self._on_object: dict[int, dict[tuple[int, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self._on_object)
 
     def stored(self) -> tuple[list[int], list[tuple[int, HandleRef, bool]]]:
-        """Return the objects that end with their last hold, and all holds as (session, hold, whether it is giving)."""
-        holds = [(session, *each) for session, of_session in self._of_session.items() for each in of_session.items()]
-        return list(self._on_object), holds
+        """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
+        references = [
+            (session, *each) for session, of_session in self._of_session.items() for each in of_session.items()
+        ]
+        return list(self._on_object), references
 
-    def restore(self, objects: list[int], holds: list[tuple[int, HandleRef, bool]]) -> None:
+    def restore(self, objects: list[int], references: list[tuple[int, HandleRef, bool]]) -> None:
         """Replace the contents by what ``stored`` has returned."""
         self._of_session, self._on_object = {}, {object_id: {} for object_id in objects}
-        for session, hold, is_giving in holds:
-            self.add(session, (hold,), is_giving=is_giving)
+        for session, reference, is_giving in references:
+            self.add(session, (reference,), is_giving=is_giving)
 
     def is_kept(self, object_id: int) -> bool:
-        """Return whether a session holds an object, or it lives until it is deleted."""
+        """Return whether an object is permanent, or some session has a reference to it."""
         return bool(self._on_object.get(object_id, True))
 
     def kept_by(self, session: int) -> tuple[HandleRef, ...]:
-        """Return the holds of a session."""
+        """Return the references of a session."""
         return tuple(self._of_session.get(session, ()))
 
     def begin(self, session: int, object_id: int) -> None:
-        """Keep an object for the session that has created it."""
+        """Start to count the references to a new object. The session that created it has the first one."""
         self._on_object[object_id] = {}
         self.add(session, (HandleRef(object_id),))
 
-    def add(self, session: int, holds: Collection[HandleRef], *, is_giving: bool = False) -> None:
-        """Add holds of a session, except on objects that are deleted or live until they are."""
-        for hold in holds:
-            if hold.object_id in self._on_object:
-                self._on_object[hold.object_id][session, hold.number] = None
+    def add(self, session: int, references: Collection[HandleRef], *, is_giving: bool = False) -> None:
+        """Add references of a session. References to deleted or permanent objects are ignored."""
+        for reference in references:
+            if reference.object_id in self._on_object:
+                self._on_object[reference.object_id][session, reference.number] = None
                 of_session = self._of_session.setdefault(session, {})
-                of_session[hold] = is_giving or of_session.get(hold, False)
+                of_session[reference] = is_giving or of_session.get(reference, False)
 
     def move(self, session: int, successor: int) -> None:
-        """Move the holds of a session to the next session of the same process."""
-        for hold in self.kept_by(session):
-            self.add(successor, (hold,), is_giving=self._of_session[session][hold])
-            self._remove(session, hold)
+        """Move the references of a session to the next session of the same process."""
+        for reference in self.kept_by(session):
+            self.add(successor, (reference,), is_giving=self._of_session[session][reference])
+            self._remove(session, reference)
 
-    def let_go(self, session: int, holds: Collection[HandleRef]) -> list[int]:
-        """Remove holds of a session. Return the objects that no session keeps now."""
-        gone = [hold for hold in holds if hold in self._of_session.get(session, ())]
-        for hold in gone:
-            self._remove(session, hold)
-        return [hold.object_id for hold in gone if not self.is_kept(hold.object_id)]
+    def let_go(self, session: int, references: Collection[HandleRef]) -> list[int]:
+        """Remove references of a session. Return the ids of the objects that have lost their last reference."""
+        gone = [reference for reference in references if reference in self._of_session.get(session, ())]
+        for reference in gone:
+            self._remove(session, reference)
+        return [reference.object_id for reference in gone if not self.is_kept(reference.object_id)]
 
     def end(self, session: int) -> list[int]:
-        """Remove the holds of a session whose process has ended. Return the objects that no session keeps now."""
-        self.forget([hold.object_id for hold in self.kept_by(session) if self._of_session[session][hold]])
+        """Remove all references of a session whose process has ended. Return the objects that have none left."""
+        self.forget(
+            [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
+        )
         return self.let_go(session, self.kept_by(session))
 
     def forget(self, objects: Collection[int]) -> None:
-        """Drop all holds on objects that are deleted, or live until they are."""
+        """Stop counting the references to objects, because these are deleted or have become permanent."""
         for object_id in objects:
             for session, number in tuple(self._on_object.get(object_id, ())):
                 self._remove(session, HandleRef(object_id, number))
             self._on_object.pop(object_id, None)
 
-    def _remove(self, session: int, hold: HandleRef) -> None:
-        del self._on_object[hold.object_id][session, hold.number]
-        del self._of_session[session][hold]
+    def _remove(self, session: int, reference: HandleRef) -> None:
+        del self._on_object[reference.object_id][session, reference.number]
+        del self._of_session[session][reference]
         if not self._of_session[session]:
             del self._of_session[session]

@@ -1,15 +1,17 @@
-"""The replicated objects: commands create, call and delete them here.
+"""The table of replicated objects. Commands create, call and delete objects here.
 
 Invariants:
 
-- an object's id is never used twice; its name is free again once it is deleted;
-- whatever a method does (raise, return what cannot be pickled, take arguments that cannot be decoded), the outcome is
-  an answer, the same on every replica, and the log moves on. What it changed before it raised stays changed, as with a
-  local object;
-- ``MemoryError`` is an answer only if the command asked for more than any machine has: if ordinary amounts are still
-  available. Else the fault is this process's, and the executor must stop, as it must if it lacks a library;
-- an object without a name lives while a process has a handle of it, or a member of its group refers to it;
-- an object that could not be in a snapshot is not created. What its methods add later is found by the next snapshot.
+- An object's id is never used twice. Its name is free again once the object is deleted.
+- Every call has an answer that is the same on every replica, and the log moves on. That holds even if the method
+  raises, its result cannot be pickled, or its arguments cannot be decoded. Changes that a method made before it raised
+  remain, as with a local object.
+- ``MemoryError`` is an answer only if ordinary amounts of memory are still available, so that the command must have
+  asked for more than any machine has. Otherwise this process is at fault and the executor must stop, as it must if it
+  lacks a library.
+- An object without a name lives while a process has a handle of it, or another object of its group refers to it.
+- An object is not created if a snapshot could not hold it. If a method later adds something unpicklable, the next
+  snapshot reports that.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ _NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(Tru
 
 
 class _CommandRefused(Exception):
-    """Ends a command with an answer."""
+    """Raised while a command's arguments are decoded, to end the command with this answer."""
 
     def __init__(self, answer: Answer) -> None:
         self.answer = answer
@@ -140,13 +142,14 @@ class ObjectTable:
         return encode_message(report)
 
     def other_origin(self, name: str, origin: str) -> str:
-        """Return "module.Class" of the object called ``name``, or "" if its class may be a version of ``origin``.
+        """Check whether the class ``origin``, as "module.Class", may be a version of the class of the object ``name``.
 
-        A program's ``__main__`` module has its file's name in other processes, so ``__main__`` matches any module.
+        Return "" if it may, and else the "module.Class" that the object has. The module ``__main__`` matches any
+        module, because other processes import a script under the name of its file.
         """
         record = self._objects[self._names[name]]
-        for place in (record.code.stored.place, *(place for _, place in record.history if place)):
-            module, _, qualname = place.partition(":")
+        for full_name in (record.code.stored.full_name, *(full_name for _, full_name in record.history if full_name)):
+            module, _, qualname = full_name.partition(":")
             asked = origin.removesuffix(f".{qualname}")
             if not origin or (asked != origin and (module == asked or "__main__" in (module, asked))):
                 return ""
@@ -161,7 +164,7 @@ class ObjectTable:
         return [record.info for record in self._objects.values()]
 
     def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
-        """Return the objects that are loaded and not frozen; with a limit, those of them whose turn it is."""
+        """Return the objects that are loaded and not frozen. With a ``limit``, ``seed`` selects at most so many."""
         records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
         return [(record.info, record.instance) for record in records if _is_running(record.group)]
 
@@ -178,10 +181,10 @@ class ObjectTable:
         def construct() -> ObjectInfo:
             record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
             given: list[int] = []
-            args, kwargs = self._kept_arguments(record, Call(object_id, "__init__", "", command.args), given)
+            args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
             record.instance = record.code.cls(*args, **kwargs)
             check(record.instance, [self._objects[other].instance for other in given])
-            if command.about.python and record.code.users == 1:  # Older logs are replayed as they ran.
+            if record.code.users == 1:  # Searching the code takes long, so only its first object does.
                 record.code.check_variables(record.instance)
             return record.info
 
@@ -192,11 +195,11 @@ class ObjectTable:
         return value(info)
 
     def reserve(self, command: Create) -> int:
-        """Add an object that has an id, a name and no data, and run no user code. The caller freezes it."""
+        """Add an object with an id and a name but no data, without running user code. It must be frozen afterwards."""
         object_id = self.next_id
         self.next_id += 1
-        place = ":".join((command.origin or command.class_name).rsplit(".", 1))
-        record = self._add(object_id, command, Code(StoredCode(command.class_id, place)))
+        full_name = ":".join((command.origin or command.class_name).rsplit(".", 1))
+        record = self._add(object_id, command, Code(StoredCode(command.class_id, full_name)))
         record.group.data = ChunkedBytes()
         return object_id
 
@@ -211,7 +214,7 @@ class ObjectTable:
         return record
 
     def creation_again(self, command: Construct) -> Create | Answer:
-        """Return a command to create a nameless object of the same class, or why there is none."""
+        """Return a command that creates an unnamed object of an existing object's class, or else a refusal."""
         record = self._objects.get(command.object_id)
         if record is None or not _is_running(record.group):
             return _unusable(command.object_id, record)
@@ -220,9 +223,10 @@ class ObjectTable:
         return Create(*creation, about=info.about)
 
     def replace_by_last(self, object_id: int) -> int:
-        """Put the object created last in the place of another, which keeps its id and name. Returns the id given up."""
+        """Give an object the instance of the object that was created last. Delete the latter, and return its id."""
         record, last = self._objects[object_id], self._objects[self.next_id - 1]
-        if len(record.group.members) == 1 and len(last.group.members) == 1:  # Nothing is left of the stored classes.
+        # The old instance goes, and with it all values of the classes that it was given.
+        if len(record.group.members) == 1 and len(last.group.members) == 1:
             self._set_codes(record.group, last.group.codes)
         self._merge(record.group, last.group)
         record.instance, last.instance = last.instance, record.instance
@@ -248,7 +252,7 @@ class ObjectTable:
         return True
 
     def upgrade(self, context: CallContext, record: Record, command: Upgrade) -> Answer | None:
-        """Give an object another class. Returns the error if that has failed, and changed nothing."""
+        """Give an object another class. If that fails, nothing changes and the error is returned."""
         host = self._effects
         error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.inbound))
         if error is None:
@@ -256,7 +260,7 @@ class ObjectTable:
         return error
 
     def call(self, context: CallContext, command: Call) -> Any:
-        """Call a method. Returns its bare result, or an ``Answer`` if it has none."""
+        """Call a method and return its result, not yet encoded; or an ``Answer`` if it raised or was refused."""
         record = self._objects.get(command.object_id)
         if record is None or record.instance is None or record.group.frozen is not None:
             return _unusable(command.object_id, record)
@@ -273,7 +277,10 @@ class ObjectTable:
         return value(result) if record is None else value(result, self._reachable(record, ()))
 
     def _reachable(self, record: Record, given: Iterable[int]) -> Callable[[], values.Objects]:
-        """Return a function for the objects that a method can return: those of its group, and ``given`` to a read."""
+        """Return a function that lists the replicated objects which a method's result may contain.
+
+        These are the objects of its group. For a read, which merges no groups, add the groups of the objects ``given``.
+        """
 
         def reachable() -> values.Objects:
             found: dict[int, tuple[str, Any]] = {}
@@ -300,7 +307,7 @@ class ObjectTable:
         given: list[int] = []
         if command.args:
             context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
-            decode = self._arguments if flags & _READONLY else self._kept_arguments
+            decode = self._arguments if flags & _READONLY else self._storable_arguments
             positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
         context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
         bound = getattr(record.instance, method)
@@ -323,7 +330,7 @@ class ObjectTable:
         if not must_wait:
             mark(command.object_id, f"{record.info.class_name}.{command.method}")
             return run(context, self._invoke, (record, context, command))
-        self._link(record, given)  # A change of these may make the guard hold.
+        self._link(record, given)  # A change of the objects among the arguments may make the guard true.
         parked = record.guards.park(command, condition)
         self._waiting[record.info.object_id] = None
         return parked
@@ -333,7 +340,7 @@ class ObjectTable:
         return len(self._waiting) > 0
 
     def may_be_ready(self, object_id: int | None) -> list[int]:
-        """Return the objects whose guarded calls may be ready after a command on one object, or (None) on any."""
+        """Return the objects whose guards may have become true by a command on ``object_id``. None means any object."""
         if object_id is None:
             return list(self._waiting)
         record = self._objects.get(object_id)
@@ -382,12 +389,14 @@ class ObjectTable:
         plain = values.plain_arguments(call.args)
         return plain or self._table(record).arguments(call.args, self._resolver(given), call.values)
 
-    def _kept_arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Do the same for a method that may keep its arguments: their objects and classes join its group."""
+    def _storable_arguments(
+        self, record: Record, call: Call, given: list[int]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Like ``_arguments``, for a method that may store them: the objects and classes in them join its group."""
         table = self._table(record)
         arguments = table.arguments(call.args, self._resolver(given), call.values)
         if given and self._link(record, given):  # The group has other classes now, and perhaps other instances.
-            return self._kept_arguments(record, call, [])
+            return self._storable_arguments(record, call, [])
         if table.received or table.imported:
             self.add_classes(record.group, table.classes(), table.imported)
         return arguments
@@ -417,12 +426,12 @@ class ObjectTable:
         return self._objects.get(object_id)
 
     def group(self, object_id: int) -> Group | None:
-        """Return the group of an object, or of a deleted one of which a group may have something."""
+        """Return the group of an object. A deleted object has a group as long as that group may refer to its state."""
         record = self._objects.get(object_id)
         return self._deleted.get(object_id) if record is None else record.group
 
     def group_of(self, object_id: int) -> tuple[int, ...]:
-        """Return the existing objects of that group, in order of creation; none if there is no such group."""
+        """Return the ids of the existing objects in an object's group, if it has one, in order of creation."""
         group = self.group(object_id)
         return () if group is None else tuple(sorted(group.members))
 
@@ -430,25 +439,28 @@ class ObjectTable:
         """Return "module:Class" of the classes that an object's group was given in arguments."""
         group = self.group(object_id) or Group()
         own = {record.code for record in group.members.values()}
-        return [place for code in group.codes if code not in own for place in code.names or (code.stored.place,)]
+        return [
+            full_name for code in group.codes if code not in own for full_name in code.names or (code.stored.full_name,)
+        ]
 
     def stop_guards(self, group: Group) -> None:
-        """Evaluate no guards of a group any more, whose waiting calls were answered."""
+        """Stop evaluating the guards of a group. Its waiting calls must have been answered."""
         for object_id in group.members:
             self._waiting.pop(object_id, None)
 
     def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
-        """Load a group's data, if they are not loaded, and return their targets. Raises whatever unpickling raises."""
+        """Unpickle a group's data unless they are loaded, and return its targets. Raises whatever unpickling raises."""
         if group.data is None:
             return []
         loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
         group.install(*loaded)
-        if not all(code.is_runnable for code in group.codes):  # The data have not needed these.
+        # The data were loaded without the code for another Python.
+        if not all(code.is_runnable for code in group.codes):
             self._set_codes(group, [code for code in group.codes if code.is_runnable])
         return loaded.targets
 
     def replace_group(self, new: Group) -> None:
-        """Put a group in the place of those that its members are in. Members that do not exist here are deleted."""
+        """Replace the groups that have the objects of ``new`` by ``new``. Objects deleted here stay deleted."""
         new.codes = tuple(map(self.library.adopt, new.codes))
         for object_id in [each for each in new.members if each not in self._objects]:
             new.deleted[object_id] = Deleted.of(new.members.pop(object_id).info)
@@ -460,24 +472,25 @@ class ObjectTable:
         self._deleted.update(dict.fromkeys(new.deleted, new))
 
     def add_code(self, group: Group, code: Code) -> Code:
-        """Let a group use a code. Returns the library's own ``Code`` of that id."""
+        """Record that a group uses a ``Code``. Returns the library's own ``Code`` with that id."""
         if all(each.id != code.id for each in group.codes):
             group.codes += (self.library.retain(code),)
             group.add_installed(code.stored.installed)
         return self.library.codes[code.id]
 
     def add_classes(self, group: Group, received: Iterable[type], installed: Iterable[str]) -> None:
-        """Record classes of which a group may store instances."""
+        """Record the classes and installed packages of values that a group was given, and may have stored."""
         for cls in received:
             if all(version_of(cls).id not in code.classes for code in group.codes):
                 self.add_code(group, self.library.code_of(cls))
         group.add_installed(installed)
 
     def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
-        """Return the members that no handle and no other member keeps, after one has lost its last handle or is gone.
+        """Return the objects of a group that can be deleted, since neither a handle nor another object refers to them.
 
-        A search costs as much as a snapshot of the group, so the next comes only when the group may have doubled. It
-        takes two in a row to give a member up: a result may be on its way to a caller with a handle of it.
+        Call this when an object of the group was deleted or has lost its last handle. A search costs as much as a
+        snapshot of the group, so the next search waits until the group may have doubled. An object is garbage only if
+        two searches in a row found it unreachable, because a result with a handle of it may be on its way to a caller.
         """
         if not any(map(is_kept, group.members)):
             return list(group.members)
@@ -493,7 +506,7 @@ class ObjectTable:
         return garbage
 
     def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
-        """Forget deleted members of which nothing is left, and return the members that no kept one refers to."""
+        """Return the objects that no object with a handle refers to. Forget deleted objects that left no trace."""
         writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
         if group.deleted:
             left = writer.reached_from(group, group.members, targets)
@@ -503,12 +516,12 @@ class ObjectTable:
         return [object_id for object_id in group.members if object_id not in reached]
 
     def _link(self, record: Record, given: list[int]) -> bool:
-        """Merge the groups of objects into that of ``record``. Returns whether any was another."""
+        """Merge the groups of the objects ``given`` into that of ``record``. Returns whether any was merged."""
         others = dict.fromkeys(self._objects[each].group for each in given)
         others.pop(record.group, None)
         for other in others:
             for group, winner in ((other, record.group), (record.group, other)):
-                names = {place: cls for code in reversed(winner.codes) for place, cls in code.names.items()}
+                names = {full_name: cls for code in reversed(winner.codes) for full_name, cls in code.names.items()}
                 with MARKER.blaming(MARKER.position().object_id):
                     align(group, names, self.library, self._effects, self._effects.inbound)
             self._merge(record.group, other)
@@ -542,7 +555,7 @@ class ObjectTable:
     # Flags and names of methods.
 
     def is_readonly(self, object_id: int, method: str) -> bool:
-        """Return whether the method may run outside the log. Also true for a missing one, to report it as such."""
+        """Return whether a method may run outside the log. A missing method may, since that only reports an error."""
         record = self._objects.get(object_id)
         return record is None or bool(record.info.methods.get(method, _READONLY) & _READONLY)
 
@@ -582,7 +595,7 @@ def no_such_id(object_id: int) -> Answer:
 
 
 def _sendable(instance: Any, operator: str, result: Any) -> Any:
-    """Return an operator's result in a form that can be sent: an iterator's items, None for the object itself."""
+    """Return an operator's result in a form that can be sent. An iterator is read to its end; ``self`` becomes None."""
     if result is instance:
         return None
     return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
@@ -595,7 +608,7 @@ def _guard_of(record: Record, call: Call) -> Guard:
 
 
 def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ...] = ()) -> Any:
-    """Run user code in a context. An exception becomes an ``Answer``."""
+    """Run user code in a context and return its result. An exception is returned as an ``Answer``."""
     try:
         return context.run(code, arguments)
     except BaseException as error:  # An exception is an answer too.
@@ -605,7 +618,7 @@ def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ..
 
 
 def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
-    """Return a result as an answer: a TypeError if it cannot be pickled. ``objects`` are as for ``codec.encode``."""
+    """Encode a result as an answer; as a TypeError if it cannot be pickled. ``values.encode`` explains ``objects``."""
     if type(result) in PLAIN_TYPES:
         try:
             return new_answer((PLAIN, encode_plain(result), ()))
@@ -624,7 +637,7 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
 
 
 def raised(error: BaseException) -> Answer:
-    """Return an exception as an answer. Raises MissingCode again: that depends on the replica, not on the log."""
+    """Encode an exception as an answer. Raises MissingCode again, which depends on the replica and not on the log."""
     if type(error) is values.MissingCode:
         raise error
     if type(error) is _CommandRefused:
@@ -640,5 +653,5 @@ def no_such(name: str) -> Answer:
 
 
 def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
-    """Return a refusal by the ensemble itself as an answer."""
+    """Return the answer for a command that the ensemble itself refuses, as opposed to an error of the user's method."""
     return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))

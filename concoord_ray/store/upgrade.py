@@ -1,9 +1,10 @@
-"""Change the code of a group: write its data, load them with the new classes, migrate, and swap.
+"""Upgrade an object: pickle its group's data, load a copy with the new classes, migrate the copy, and swap it in.
 
-Nothing of the group changes before the swap, which runs no user code. So a failed upgrade has no effect.
+The group does not change before the swap, and the swap runs no user code. So a failed upgrade has no effect.
 
-The upgraded object gets its new class, whatever that is called. Other members keep theirs. Every other instance in the
-group gets the new class of its name, if there is one, and old code that stays is linked to the new classes.
+The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
+their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
+that remains in use is linked to the new classes.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NoReturn
 
 import msgspec
+from typing_extensions import override
 
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.fields import defaults_of, has_fixed_places, with_defaults
+from concoord_ray.pickling.fields import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.resolving import ClassTable, package_of
 from concoord_ray.pickling.state import StatePickler, check
 from concoord_ray.pickling.values import Finder, Makers
@@ -32,11 +34,11 @@ from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer
 from concoord_ray.store.groups import Group, InboundReferences, Record
 
 #: A budget with which a digest samples nothing.
-_ALL_NODES = 1 << 40
+_UNLIMITED = 1 << 40
 
 
 def is_known(record: Record, command: Upgrade) -> bool:
-    """Return whether an object has, or has had, every version that an upgrade brings."""
+    """Return whether an object has, or once had, every class version that an upgrade sends. Never if it is forced."""
     known = {record.info.about.class_id, *(class_id for class_id, _ in record.history)}
     return not command.force and known.issuperset((command.about.class_id, *command.classes))
 
@@ -61,7 +63,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
             CallContext(_Migrating(effects), 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check(instance, loaded.instances.values())
-        history = [(about.class_id, record.code.stored.place), *((class_id, "") for class_id in command.classes)]
+        history = [(about.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
         rebuild.swap(loaded)
     finally:
         for code in codes:
@@ -75,13 +77,17 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
 
 
 def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, inbound: InboundReferences) -> None:
-    """Give a group that is about to join another that one's version of the classes whose instances it only stores."""
-    stored = {place: cls for code in group.codes for place, cls in code.names.items() if place in names}
-    changes = {place: names[place] for place, cls in stored.items() if cls is not names[place]}
-    changes = {place: cls for place, cls in changes.items() if fields_of(cls) == fields_of(stored[place])}
+    """Prepare a group for a merge with another group, whose classes are ``names``.
+
+    If both have a class of the same full name and fields, and this group only stores instances of it, then these
+    instances get the other group's version. So equal keys of the two groups are still equal after the merge.
+    """
+    stored = {full_name: cls for code in group.codes for full_name, cls in code.names.items() if full_name in names}
+    changes = {full_name: names[full_name] for full_name, cls in stored.items() if cls is not names[full_name]}
+    changes = {full_name: cls for full_name, cls in changes.items() if fields_of(cls) == fields_of(stored[full_name])}
     changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
     for record in group.members.values() if changes else ():
-        changes = {place: cls for place, cls in changes.items() if not record.code.uses(place)}
+        changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
     if changes:
         rebuild = Rebuild(group, library, effects, inbound, changes)
         rebuild.swap(rebuild.load_again())
@@ -90,9 +96,11 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
 class _Migrating(ReadOnlyEffects):
     """The effects of ``migrate``, which may change nothing but its copy of the group."""
 
+    @override
     def random(self) -> random.Random:
         return self._effects.random()
 
+    @override
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"migrate cannot {what}, since that could not be undone: call a method after the upgrade")
 
@@ -102,7 +110,7 @@ class _NeedsDefaults(Exception):
 
 
 class Rebuild(Reader):
-    """Loads a copy of a group with other classes, and puts it in the group's place."""
+    """Loads a copy of a group with other classes, and then replaces the group's data by the copy."""
 
     def __init__(
         self, group: Group, library: Library, effects: Effects, inbound: InboundReferences, names: dict[str, Any]
@@ -114,7 +122,7 @@ class Rebuild(Reader):
         self._names = dict(names)
         self._by_id = dict(library.by_id)
         self._table = ClassTable(self._by_id, [self._names], replaces=True)
-        #: The code that the group will have, and that of each member.
+        #: Every ``Code`` that the group will have, and the ``Code`` of each object.
         self._codes: list[Code] = []
         self._code_of: dict[int, Code] = {}
         #: The id of the code that is replaced.
@@ -126,7 +134,7 @@ class Rebuild(Reader):
         self._object_id = next(iter(group.members))
 
     def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
-        """Load the group with new codes, of which the first is for ``record``."""
+        """Load a copy of the group with new code. The first of ``codes`` has the new class of ``record``."""
         self._codes += codes
         self._code_of[record.info.object_id] = codes[0]
         self._replaced, self._migrates = record.code.id, migrates
@@ -152,7 +160,7 @@ class Rebuild(Reader):
         return loaded
 
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
-        """Unpickle a function that gets the copy. It may store instances of the classes that it uses."""
+        """Unpickle the ``migrate`` function. The group retains its classes, since it may store their instances."""
         table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
         function: Callable[[Any], Any] = table.load(pickled)
         for cls in table.classes():
@@ -160,7 +168,7 @@ class Rebuild(Reader):
         return function
 
     def swap(self, loaded: Loaded) -> None:
-        """Put the copy in the group's place."""
+        """Replace the group's data and code by those of the copy."""
         group, library = self._group, self._library
         for cls in self._table.replacements:
             self._use(cls)
@@ -178,40 +186,43 @@ class Rebuild(Reader):
                 self._inbound.replace(lambda target: new.get(identity(target), target))
         group.install(*loaded)
 
+    @override
     def _prepare(self, group: Group) -> None:
-        """Find the code of the other members, and carry over the variables that the replaced code has changed."""
+        """Choose the code of the objects that are not upgraded. Copy changed variables into the new code."""
         kept: dict[Code, Code] = {}
         for object_id, record in group.members.items():
             if object_id not in self._code_of:
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        if self._replaced and self._codes[0].users == 1:  # Else the new code has variables of its own by now.
+        # Otherwise other objects use the new code already, and own its variables.
+        if self._replaced and self._codes[0].users == 1:
             parts = self.parts(self._codes[0])
             for name in self._stored[self._replaced].changed:
                 if name in parts.variables and not _are_equal(self._copy(self._replaced, name), parts.values[name]):
                     parts.assign(name, self._copy(self._replaced, name))
 
+    @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
 
     def _keep(self, code: Code) -> Code:
-        """Return the code of a member that is not upgraded."""
-        place = code.stored.place
-        if not code.is_runnable and place in self._names:
-            code = self._library.code_of(self._names[place])
+        """Return the ``Code`` for an object that is not upgraded: its old one, linked to the new classes."""
+        full_name = code.stored.full_name
+        if not code.is_runnable and full_name in self._names:
+            code = self._library.code_of(self._names[full_name])
         elif self._library.load(code).classes:
             code = self._library.code_of(self._linked(code.cls))
         self._names.update({**code.names, **self._names})
         return self._add(code)
 
     def _linked(self, cls: Any) -> Any:
-        """Return an old class, or a copy of it that uses the new classes."""
+        """Return an old class; or, if it uses a class that is replaced, a copy of it that uses the new class."""
         pickled, version = ChunkedBytes(), sent_version(cls)
         StatePickler(pickled).dump(cls)
-        others = {name: each for name, each in self._names.items() if version is None or name != version.place}
+        others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
         table = ClassTable(self._by_id, [others], replaces=True)
         linked = table.load(bytes(pickled))
         self._by_id.update(table.received)
@@ -228,9 +239,11 @@ class Rebuild(Reader):
             self._add(self._library.code_of(cls))
         return cls
 
+    @override
     def _class_of(self, object_id: int, code_id: bytes) -> Any:
         return (self._code_of.get(object_id) or self._keep(self._library.codes[code_id])).cls
 
+    @override
     def _resolve(self, code_id: bytes, reference: Reference) -> Any:
         key = code_id, reference
         if key not in self._resolved:
@@ -245,7 +258,7 @@ class Rebuild(Reader):
             _check_fields(name, fields, self._names[name])
             cls = self._names[name]
             added = defaults_of(cls).keys() - fields if hasattr(cls, "__dataclass_fields__") else ()
-            if not self._fills_defaults and any(has_fixed_places(cls) or not hasattr(cls, each) for each in added):
+            if not self._fills_defaults and any(has_fixed_layout(cls) or not hasattr(cls, each) for each in added):
                 raise _NeedsDefaults
             return self._use(cls)
         if not code.is_runnable:
@@ -253,7 +266,11 @@ class Rebuild(Reader):
         return self._use(self._linked(self._library.load(code).classes[class_id]))
 
     def _part(self, code_id: bytes, name: str) -> Any:
-        """Return the new code's function of a name, or its variable if that has the same value; else the old one."""
+        """Return the value for a part of the old code that the data refer to.
+
+        A function is replaced by the new code's function of the same name, and a variable by the new code's variable if
+        that has an equal value. Otherwise the result is a copy of the old part.
+        """
         for code in self._codes:
             values = self.parts(code).values
             # A failed migration must leave no trace in a collection that other objects share.
@@ -270,9 +287,10 @@ class Rebuild(Reader):
         return self._resolved[key]
 
     def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
-        """Return new globals for old functions, which fill them, and must not change those of the new code."""
+        """Return fresh globals for old functions. Unpickling fills them, and must not change those of the new code."""
         return {"__name__": name.partition(":")[0]}
 
+    @override
     def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
         for code in self._codes:
             if name in self.parts(code).bytecode:
@@ -281,7 +299,7 @@ class Rebuild(Reader):
 
 
 def _are_equal(one: Any, other: Any) -> bool:
-    return digest(one, budget=_ALL_NODES, seed=0) == digest(other, budget=_ALL_NODES, seed=0)
+    return digest(one, budget=_UNLIMITED, seed=0) == digest(other, budget=_UNLIMITED, seed=0)
 
 
 def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
@@ -289,7 +307,7 @@ def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
     new = fields_of(cls)
     if not old or new == old:
         return
-    is_positional = issubclass(cls, tuple) or (has_fixed_places(cls) and hasattr(cls, "__setstate__"))
+    is_positional = issubclass(cls, tuple) or (has_fixed_layout(cls) and hasattr(cls, "__setstate__"))
     is_key = cls.__hash__ not in (None, object.__hash__)
     if (is_positional and new[: len(old)] != old) or (is_key and not set(old) <= set(new)):
         raise TypeError(

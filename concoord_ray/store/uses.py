@@ -22,6 +22,7 @@ from concoord_ray.store.sessions import Session
 
 #: Most holders and waiters in one answer.
 MOST_ROWS = 2_000
+#: Characters shown of an object's repr.
 _SHOWN = 2_000
 #: Characters shown of each attribute, if the object has no repr of its own.
 _BRIEF = 100
@@ -30,10 +31,11 @@ _BRIEF = 100
 def uses(
     sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None], limit: int, only: int | None = None
 ) -> tuple[int, tuple[ObjectUse, ...]]:
-    """Count the objects in which these sessions hold or wait for something, and return the first ``limit`` of them.
+    """Count the objects in which these sessions hold or wait for something, and report on ``limit`` of them.
 
-    Most waiting calls come first. Each lists ``limit`` holders and waiters at most; with ``only``, just those of that
-    session. ``find`` returns an object by its id.
+    The objects with the most waiting calls come first. Each report lists at most ``limit`` holders and ``limit``
+    waiters. If ``only`` is the id of a session, it lists only those of that session. ``find`` returns an object by its
+    id.
     """
     by_object: dict[int, list[Primitive]] = {}
     for primitive in _in_use(sessions):
@@ -42,8 +44,8 @@ def uses(
         object_id: sum(len(queue) for primitive in primitives for queue in primitive._wait_queues())
         for object_id, primitives in by_object.items()
     }
-    # Leave out unused objects. A call that waits for several locks, or its condition's lock, is in other primitives'
-    # queues.
+    # Leave out objects without holders or waiters. Such an object can be listed here because a call that began in it
+    # now waits in the queues of other primitives: for several locks, or for the lock of its condition.
     busy = [each for each, count in waits.items() if count or any(one._held()[0] for one in by_object[each])]
     room = MOST_ROWS
     first = []
@@ -61,7 +63,7 @@ def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
 
 
 def shown(instance: Any) -> str:
-    """Return an object's shortened repr; its class and attributes if it has no repr of its own."""
+    """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
     try:
         text = repr(instance)
     except BaseException as error:  # User code: the rest of the report is still given.
@@ -80,7 +82,7 @@ def shown(instance: Any) -> str:
 def _use_of(
     object_id: int, info: ObjectInfo | None, primitives: Iterable[Primitive], limit: int, only: int | None = None
 ) -> ObjectUse:
-    """Return the first holders and waiters of these primitives of one object; with ``only``, of that session."""
+    """Report on the first holders and waiters of one object's primitives. ``only`` restricts that to one session."""
     n_holders = n_waiting = 0
     holders: list[Held] = []
     waiters: list[Waiter] = []
