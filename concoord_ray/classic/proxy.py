@@ -34,7 +34,7 @@ from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.directory import Directory
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -384,7 +384,7 @@ def leaves(method: Callable[P, T]) -> Callable[P, T]:
         try:
             encode(error)
         except Exception:  # Pickling a user's exception may raise anything.
-            error = RuntimeError(f"{type(error).__name__}: {said(error)}")
+            error = RuntimeError(f"{type(error).__name__}: {text_of(error)}")
         return proxy._concoord_call("__exit__", (None if error is None else type(error), error, None), {})
 
     return _method(method, leave)

@@ -25,7 +25,7 @@ from concoord_ray.classic import user_classes
 from concoord_ray.classic.user_classes import ClassLocation
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 from concoord_ray.runtime.methods import OPERATORS, check_names, getter, method_flags
 from concoord_ray.runtime.signatures import callers_signature
 
@@ -157,7 +157,7 @@ def run(options: argparse.Namespace) -> int:
         text = proxy_source(cls, location.name, futures=options.proxytype >= 2)
     except Exception as error:  # Inspecting a user's class may raise anything.
         raise ConfigurationError(
-            f"{location.name} cannot be inspected: {type(error).__name__}: {said(error)}."
+            f"{location.name} cannot be inspected: {type(error).__name__}: {text_of(error)}."
         ) from error
     check_names(cls, methods)
     for finding in found:

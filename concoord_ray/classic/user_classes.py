@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from concoord_ray import objects
 from concoord_ray.classic import samples
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 
 _OURS = __name__.partition(".")[0]
 #: Maximum number of classes that an error names.
@@ -209,7 +209,7 @@ def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
 
 def _where_and_what(error: BaseException, place: ClassLocation) -> str:
     """Return an exception as one line, with the last line of the user's module in its traceback."""
-    what = f"{type(error).__name__}: {said(error)}".strip().splitlines()[0].rstrip(":.")
+    what = f"{type(error).__name__}: {text_of(error)}".strip().splitlines()[0].rstrip(":.")
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(place.source)]

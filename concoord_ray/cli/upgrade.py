@@ -11,7 +11,7 @@ from concoord_ray.api.decorator import upgrade
 from concoord_ray.classic.user_classes import load_class, load_function
 from concoord_ray.cluster.connecting import connect
 from concoord_ray.errors import ConcoordError
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -48,7 +48,7 @@ def _upgrade(options: argparse.Namespace) -> int:
     except ConcoordError:
         raise
     except Exception as error:  # Whatever the user's code has raised.
-        raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {said(error)}") from error
+        raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {text_of(error)}") from error
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
     return 0

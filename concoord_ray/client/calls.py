@@ -39,7 +39,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.wire import Result
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
@@ -177,7 +177,7 @@ def value_of(payload: bytes, handles: MakeHandle) -> Any:
     except (Exception, SystemExit, GeneratorExit) as error:  # Raised by a user's class; it must not end the process.
         raise ConcoordError(
             f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: "
-            f"{type(error).__name__}: {said(error)}. Do not repeat the call for its result; let the method return "
+            f"{type(error).__name__}: {text_of(error)}. Do not repeat the call for its result; let the method return "
             f"what can be unpickled here, or make its classes importable here."
         ) from error
 

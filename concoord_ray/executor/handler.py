@@ -27,7 +27,7 @@ from concoord_ray.protocol.jobs import (
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable
-from concoord_ray.runtime.introspection import said
+from concoord_ray.runtime.introspection import text_of
 
 #: A job ends early, after a whole slot, once it has taken this long. Its replies can then be sent, and a crash in a
 #: later slot does not hold them up.
@@ -108,5 +108,5 @@ def _fault_of(error: BaseException) -> Verdict:
         return Verdict((), "", str(error))
     at = MARKER.position()
     if at.object_id and (at.slot, at.entry) == (MARKER.slot, MARKER.entry):
-        return at.fault(f"raised {type(error).__name__}: {said(error)}")
+        return at.fault(f"raised {type(error).__name__}: {text_of(error)}")
     return Verdict((), "", "".join(traceback.format_exception(error)))

@@ -357,7 +357,7 @@ class Calls(Host):
         return CallContext(self, 0, 0, "", 0)
 
     def _holds_frozen(self, session: Session) -> bool:
-        frozen = (group.frozen for group in self.state.frozen_with_holders if group.members)
+        frozen = (group.frozen for group in self.state.frozen_with_holders if group.objects)
         return any(scope.session == session.id for each in frozen if each is not None for scope, _ in each.holdings)
 
     # Timers.
@@ -523,7 +523,7 @@ class Calls(Host):
     @override
     def copy(self, object_id: int, value: Any) -> Any:
         group = self.state.objects.group(object_id) or Group()
-        kept = [each.instance for each in group.members.values()] + [each.instance() for each in group.deleted.values()]
+        kept = [each.instance for each in group.objects.values()] + [each.instance() for each in group.deleted.values()]
         return copy.deepcopy(value, {identity(each): each for each in kept})
 
 

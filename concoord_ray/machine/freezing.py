@@ -29,7 +29,7 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
     group = state.objects.group(object_id)
     if group is None:
         return
-    for member in group.members:
+    for member in group.objects:
         state.unreadable.pop(member, None)
     if group.frozen is not None:
         group.frozen.outcome, group.frozen.payload = answer.outcome, answer.payload
@@ -83,9 +83,9 @@ def adopt(calls: Calls, source: Calls, object_id: int) -> None:
     objects, theirs = calls.state.objects, source.state.objects.group(object_id)
     if theirs is None or theirs.frozen is None or objects.record(object_id) is None:
         raise ValueError(f"object {object_id} is not frozen in both state machines")
-    for mine in {record.group for each in theirs.members if (record := objects.record(each))}:
-        if mine.frozen is None or not mine.members.keys() <= theirs.members.keys():
-            raise ValueError(f"the objects {list(theirs.members)} cannot replace {list(mine.members)}")
+    for mine in {record.group for each in theirs.objects if (record := objects.record(each))}:
+        if mine.frozen is None or not mine.objects.keys() <= theirs.objects.keys():
+            raise ValueError(f"the objects {list(theirs.objects)} cannot replace {list(mine.objects)}")
     group = snapshot.copy_of(theirs, source.state.objects, source)
     objects.replace_group(group)
     calls.state.note_holders([group])

@@ -45,7 +45,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.runtime.introspection import told
+from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.store.groups import owner_of
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, value
@@ -271,7 +271,7 @@ class Quarantines:
                 with MARKER.blaming(object_id):
                     thaw(self._calls, each)
             except Exception as error:  # Whatever unpickling raises.
-                raise _cannot(object_id, FaultKind.UNPICKLING, "unpickling", f"failed: {told(error)}") from error
+                raise _cannot(object_id, FaultKind.UNPICKLING, "unpickling", f"failed: {summary_of(error)}") from error
         self.tidy()
         return value(None)
 
@@ -294,7 +294,7 @@ class Quarantines:
                 self._replay(key, component)
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
-            why = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {told(error)}"
+            why = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {summary_of(error)}"
             raise _cannot(object_id, FaultKind.REPLAY, f"replaying {count} answered calls", why) from error
         self.discard_calls(object_id)
 

@@ -31,7 +31,7 @@ from concoord_ray.protocol.snapshots import (
     split_header,
 )
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.introspection import identity, told
+from concoord_ray.runtime.introspection import identity, summary_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.group_data import Reader, Writer
@@ -137,7 +137,7 @@ class _Draft:
 
     def group(self, group: Group) -> _StoredGroup:
         frozen = None if group.frozen is None else group.frozen.replaced(self.target_key)
-        data, is_omitted = group.data, not self._omit.isdisjoint(group.members)
+        data, is_omitted = group.data, not self._omit.isdisjoint(group.objects)
         if data is None:
             targets = [target for _, target in self._targets.get(group, {}).values()]
             data = ChunkedBytes() if is_omitted else self._writer.write(group, targets)
@@ -145,7 +145,7 @@ class _Draft:
         for code in group.codes if data.pieces and not is_omitted else ():
             self._users.setdefault(code, group)
         objects = [self._object(each.info) for each in group.deleted.values()]
-        for record in group.members.values():
+        for record in group.objects.values():
             objects.append(self._object(record.info, record.code.id, record.history))
             self._instances.add(identity(record.instance))
         codes = [code.id for code in group.codes]
@@ -186,7 +186,7 @@ def read(data: bytes | ChunkedBytes, ensemble: str, host: Host) -> ReplicatedSta
     records: list[Record] = []
     for stored in core.groups:
         group = _group(stored, chunks.section(at, stored.size_bytes), core.interfaces, table.library)
-        records += group.members.values()
+        records += group.objects.values()
         at += stored.size_bytes
         for code in group.codes:
             table.library.retain(code)
@@ -206,7 +206,7 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)
         else:
-            group.members[each.id] = Record(info, library.codes[each.code], group, history=each.history)
+            group.objects[each.id] = Record(info, library.codes[each.code], group, history=each.history)
     return group
 
 
@@ -217,7 +217,7 @@ def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
     reader, skipped = Reader(table.library, host), frozenset(skip)
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
     crashed = "the last attempt to load it crashed or did not end"
-    failures = {group: crashed for group in groups if not skipped.isdisjoint(group.members)}
+    failures = {group: crashed for group in groups if not skipped.isdisjoint(group.objects)}
     targets: dict[Group | None, list[Any]] = {}
 
     def attempt(group: Group, step: Callable[..., Any], *args: Any) -> Any:
@@ -227,7 +227,7 @@ def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
             if is_out_of_memory(error):
                 mark(0, "")  # The object is not to blame: it fitted into the replica that took the snapshot.
                 raise
-            failures[group] = told(error) + raised_in(error)
+            failures[group] = summary_of(error) + raised_in(error)
             return None
 
     users = {code: group for group in reversed(groups) if group not in failures for code in group.codes}
@@ -245,4 +245,4 @@ def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
         return targets[group][target.index] if group in targets else target
 
     state.inbound.replace(loaded_target)
-    state.unreadable = dict(sorted((member, reason) for group, reason in failures.items() for member in group.members))
+    state.unreadable = dict(sorted((member, reason) for group, reason in failures.items() for member in group.objects))

@@ -70,7 +70,7 @@ from concoord_ray.protocol.owners import Owner
 from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
-from concoord_ray.runtime.introspection import told
+from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.timer import CallbackFailed
 from concoord_ray.runtime.waiting import PARKED
@@ -187,7 +187,7 @@ class StateMachine:
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         except CallbackFailed as error:
-            raise CannotExecute(MARKER.position().fault(f"raised {told(error.__cause__ or error)}")) from error
+            raise CannotExecute(MARKER.position().fault(f"raised {summary_of(error.__cause__ or error)}")) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
         if batch.stop_sign:

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.values import builtin_base, decode, encode, rebuild_error
-from concoord_ray.runtime.introspection import ADDRESS, said
+from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 
 #: These descriptors read and set an exception's attributes directly, even if a user's class overrides them.
@@ -65,7 +65,7 @@ def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseExc
         error = _rebuilt(*decode(encoded, resolve))
     except (Exception, SystemExit, GeneratorExit) as another:
         last = text.rstrip().rpartition("\n")[2]
-        error = RuntimeError(f"{last} (its class does not work here: {type(another).__name__}: {said(another)})")
+        error = RuntimeError(f"{last} (its class does not work here: {type(another).__name__}: {text_of(another)})")
     _CAUSE.__set__(error, RemoteTraceback(text))
     return error
 
@@ -85,7 +85,7 @@ def _with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
 
 
 def _text_only(error: BaseException) -> tuple[Any, Any, Any]:
-    return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {said(error)}",), {}
+    return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {text_of(error)}",), {}
 
 
 def _builtin_state(error: BaseException) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from concoord_ray.pickling.versions import Version, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.runtime.introspection import identity, told, type_name
+from concoord_ray.runtime.introspection import identity, summary_of, type_name
 
 _OURS = __name__.partition(".")[0] + "."
 #: Characters of a path that are shown at either end.
@@ -112,7 +112,7 @@ def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> Snap
             )
             return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
     info = objects[0][0]
-    text = f"No snapshot because of {named(info)}: {told(error)}{where}"
+    text = f"No snapshot because of {named(info)}: {summary_of(error)}{where}"
     return SnapshotFailed(text, info.object_id, info.class_name)
 
 
@@ -160,13 +160,13 @@ def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
         if is_too_deep(error):
             return Fault("self is nested too deeply", is_depth=True)
         path = _path(instance, pickler.last)
-        return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {told(error)}", path)
+        return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
     try:
         Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): pickler.cut.__getitem__}).load()
     except MemoryError:
         raise
     except BaseException as error:  # User code, as above.
-        text = f"self ({type_name(type(instance))}) can be pickled, but not unpickled: {told(error)}"
+        text = f"self ({type_name(type(instance))}) can be pickled, but not unpickled: {summary_of(error)}"
         return Fault(f"{text}; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes")
     return None
 

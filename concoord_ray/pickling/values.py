@@ -64,7 +64,7 @@ from concoord_ray.pickling.versions import (
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.introspection import identity, said
+from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.methods import without_additions
 
 _PROTOCOL = 5
@@ -271,7 +271,7 @@ def encode_class(cls: type) -> bytes:
     except Exception as error:  # Whatever a user's type raises when it is pickled.
         raise TypeError(
             f"The class {cls.__qualname__} cannot go to replicas, since {where_used(cls, pickler.last)} cannot be "
-            f"pickled: {type(error).__name__}: {said(error)}. Create it where it is used, or leave it out of the "
+            f"pickled: {type(error).__name__}: {text_of(error)}. Create it where it is used, or leave it out of the "
             f"class."
         ) from error
     if goes_by_value(cls):

@@ -17,7 +17,7 @@ def type_name(kind: type) -> str:
     return name if module == "builtins" else f"{module if isinstance(module, str) else '?'}.{name}"
 
 
-def said(error: BaseException) -> str:
+def text_of(error: BaseException) -> str:
     """Return an exception's text, also if its ``__str__``, which is user code, raises."""
     try:
         return str(error)
@@ -31,6 +31,6 @@ def said(error: BaseException) -> str:
 ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
-def told(error: BaseException) -> str:
+def summary_of(error: BaseException) -> str:
     """Return type and text of an error, without memory addresses."""
-    return ADDRESS.sub("", f"{type(error).__name__}: {said(error)}")
+    return ADDRESS.sub("", f"{type(error).__name__}: {text_of(error)}")

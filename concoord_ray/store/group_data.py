@@ -137,8 +137,8 @@ class _DataPickler(StatePickler):
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle a value of a group."""
-        self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.members))
-        self._records = {identity(record.instance): record for record in group.members.values()}
+        self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.objects))
+        self._records = {identity(record.instance): record for record in group.objects.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
         self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
         self.restores_itself, self.reached, self.owners = False, {}, set()
@@ -323,7 +323,7 @@ class Writer:
     def write(self, group: Group, targets: Sequence[Any]) -> ChunkedBytes:
         """Return a group's data. If unpickling them runs user code, try that once first. Raises SnapshotFailed."""
         try:
-            return self._write(group, _contents(group.members, targets))
+            return self._write(group, _contents(group.objects, targets))
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -332,7 +332,7 @@ class Writer:
     def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
         """Return what the objects ``roots`` and the targets refer to. Raises whatever pickling raises."""
         pickler = _OutOfOrder(self)
-        self._pickle(pickler, group, _contents({each: group.members[each] for each in roots}, targets))
+        self._pickle(pickler, group, _contents({each: group.objects[each] for each in roots}, targets))
         return Reached(set(pickler.reached), pickler.owners, pickler.classes)
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
@@ -353,7 +353,7 @@ class Writer:
         return data
 
     def _pickle(self, pickler: _DataPickler, group: Group, value: Any) -> ChunkedBytes:
-        mark(next(iter(group.members)), "__getstate__", FaultKind.PICKLING)
+        mark(next(iter(group.objects)), "__getstate__", FaultKind.PICKLING)
         pickler.exports = self._exports_of(group.codes)
         with deep_stack():
             return pickler.write(group, value)
@@ -401,7 +401,7 @@ class Writer:
         """
         if code.cls is None:
             return code.stored
-        mark(next(iter(user.members)), "__getstate__", FaultKind.PICKLING)
+        mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
         pickled = ChunkedBytes()
         pickler = _StoredCodePickler(pickled, is_of_group)
         try:
@@ -416,13 +416,13 @@ class Writer:
             raise failure(error, _instances(user)) from error
 
 
-def _contents(members: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
-    guards = {object_id: record.guards for object_id, record in members.items() if record.guards._wait_queues()}
-    return {object_id: record.instance for object_id, record in members.items()}, guards, list(targets)
+def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
+    guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
+    return {object_id: record.instance for object_id, record in records.items()}, guards, list(targets)
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
-    return [(record.info, record.instance) for record in group.members.values()]
+    return [(record.info, record.instance) for record in group.objects.values()]
 
 
 class _Loading(ReadOnlyEffects):
@@ -465,7 +465,7 @@ class Reader:
 
     def load_code(self, group: Group, code: Code) -> None:
         """Load a ``Code`` before the groups that use it. ``group`` is one of them, and is blamed for a crash."""
-        object_id = next(iter(group.members))
+        object_id = next(iter(group.objects))
         mark(object_id, "__setstate__")
         with loading(self._effects, object_id):
             self._library.load(code)
@@ -474,7 +474,7 @@ class Reader:
         """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
-        self._object_id = next(iter(group.members))
+        self._object_id = next(iter(group.objects))
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)

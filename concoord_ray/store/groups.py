@@ -105,7 +105,7 @@ class Deleted(NamedTuple):
 class Group:
     """Objects that may share state, so that a command on one may change any of them. A group never splits."""
 
-    members: dict[int, Record] = field(default_factory=dict)
+    objects: dict[int, Record] = field(default_factory=dict)
     deleted: dict[int, Deleted] = field(default_factory=dict)
     #: The code of the objects, and of the values that they were given, in order of arrival.
     codes: tuple[Code, ...] = ()
@@ -122,7 +122,7 @@ class Group:
     def has(self, target: Any) -> bool:
         """Return whether a target belongs to this group."""
         object_id = owner_of(target)
-        return object_id in self.members or object_id in self.deleted
+        return object_id in self.objects or object_id in self.deleted
 
     def add_installed(self, packages: Iterable[str]) -> None:
         """Record that the group uses classes of installed packages."""
@@ -130,7 +130,7 @@ class Group:
 
     def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any]) -> None:
         """Put unpickled data into the group's records, and replace the stubs of a frozen group by the real targets."""
-        for object_id, record in self.members.items():
+        for object_id, record in self.objects.items():
             record.instance = instances[object_id]
             record.guards = guards.get(object_id, record.guards)
             record.guards.object_id = object_id

@@ -50,7 +50,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered
-from concoord_ray.runtime.introspection import identity, said
+from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.store.code import Code, Library, StoredCode
@@ -130,14 +130,14 @@ class ObjectTable:
         if not _is_running(record.group):
             return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
         mark(info.object_id, f"{info.class_name}.__repr__")
-        others = by_identity(other.instance for other in record.group.members.values())
+        others = by_identity(other.instance for other in record.group.objects.values())
         size_bytes, fault = None, ""
         try:
             size_bytes = size_of(record.instance, others, MOST_BYTES)
         except BaseException as error:  # Pickling runs user code, which may raise anything.
             if is_out_of_memory(error):
                 raise
-            fault = f"{type(error).__name__}: {said(error)}"
+            fault = f"{type(error).__name__}: {text_of(error)}"
         report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault)
         return encode_message(report)
 
@@ -208,7 +208,7 @@ class ObjectTable:
         code = self.add_code(group, code)
         methods, about = code.interface_of(command.methods, command.about)
         info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about)
-        record = self._objects[object_id] = group.members[object_id] = Record(info, code, group)
+        record = self._objects[object_id] = group.objects[object_id] = Record(info, code, group)
         if command.name is not None:
             self._names[command.name] = object_id
         return record
@@ -226,7 +226,7 @@ class ObjectTable:
         """Give an object the instance of the object that was created last. Delete the latter, and return its id."""
         record, last = self._objects[object_id], self._objects[self.next_id - 1]
         # The old instance goes, and with it all values of the classes that it was given.
-        if len(record.group.members) == 1 and len(last.group.members) == 1:
+        if len(record.group.objects) == 1 and len(last.group.objects) == 1:
             self._set_codes(record.group, last.group.codes)
         self._merge(record.group, last.group)
         record.instance, last.instance = last.instance, record.instance
@@ -243,8 +243,8 @@ class ObjectTable:
             del self._names[record.info.name]
         self._waiting.pop(object_id, None)
         group = record.group
-        del group.members[object_id]
-        if group.members:
+        del group.objects[object_id]
+        if group.objects:
             group.deleted[object_id] = Deleted.of(record.info, record.instance)
             self._deleted[object_id] = group
         else:
@@ -288,7 +288,7 @@ class ObjectTable:
                 found.update(
                     (identity(each.instance()), (self._ensemble, each.info)) for each in group.deleted.values()
                 )
-                found.update((identity(each.instance), (self._ensemble, each.info)) for each in group.members.values())
+                found.update((identity(each.instance), (self._ensemble, each.info)) for each in group.objects.values())
             return found
 
         return reachable
@@ -344,9 +344,9 @@ class ObjectTable:
         if object_id is None:
             return list(self._waiting)
         record = self._objects.get(object_id)
-        if record is None or len(record.group.members) == 1:
+        if record is None or len(record.group.objects) == 1:
             return [object_id] if object_id in self._waiting else []
-        return [each for each in self._waiting if each in record.group.members]
+        return [each for each in self._waiting if each in record.group.objects]
 
     def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
         """Run the next waiting call whose guard holds. Returns (waiter, method, result), or None if none is ready.
@@ -433,19 +433,19 @@ class ObjectTable:
     def group_of(self, object_id: int) -> tuple[int, ...]:
         """Return the ids of the existing objects in an object's group, if it has one, in order of creation."""
         group = self.group(object_id)
-        return () if group is None else tuple(sorted(group.members))
+        return () if group is None else tuple(sorted(group.objects))
 
     def stored_classes(self, object_id: int) -> list[str]:
         """Return "module:Class" of the classes that an object's group was given in arguments."""
         group = self.group(object_id) or Group()
-        own = {record.code for record in group.members.values()}
+        own = {record.code for record in group.objects.values()}
         return [
             full_name for code in group.codes if code not in own for full_name in code.names or (code.stored.full_name,)
         ]
 
     def stop_guards(self, group: Group) -> None:
         """Stop evaluating the guards of a group. Its waiting calls must have been answered."""
-        for object_id in group.members:
+        for object_id in group.objects:
             self._waiting.pop(object_id, None)
 
     def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
@@ -462,13 +462,13 @@ class ObjectTable:
     def replace_group(self, new: Group) -> None:
         """Replace the groups that have the objects of ``new`` by ``new``. Objects deleted here stay deleted."""
         new.codes = tuple(map(self.library.adopt, new.codes))
-        for object_id in [each for each in new.members if each not in self._objects]:
-            new.deleted[object_id] = Deleted.of(new.members.pop(object_id).info)
-        for old in dict.fromkeys(self._objects[object_id].group for object_id in new.members):
+        for object_id in [each for each in new.objects if each not in self._objects]:
+            new.deleted[object_id] = Deleted.of(new.objects.pop(object_id).info)
+        for old in dict.fromkeys(self._objects[object_id].group for object_id in new.objects):
             self._dissolve(old)
-        for record in new.members.values():
+        for record in new.objects.values():
             record.code = self.library.codes[record.code.id]
-        self._objects.update(new.members)
+        self._objects.update(new.objects)
         self._deleted.update(dict.fromkeys(new.deleted, new))
 
     def add_code(self, group: Group, code: Code) -> Code:
@@ -492,8 +492,8 @@ class ObjectTable:
         snapshot of the group, so the next search waits until the group may have doubled. An object is garbage only if
         two searches in a row found it unreachable, because a result with a handle of it may be on its way to a caller.
         """
-        if not any(map(is_kept, group.members)):
-            return list(group.members)
+        if not any(map(is_kept, group.objects)):
+            return list(group.objects)
         group.until_search -= 1
         if group.until_search > 0 or not _is_running(group):
             return []
@@ -502,18 +502,18 @@ class ObjectTable:
             unreached = []
         garbage = sorted(set(unreached).intersection(group.unreached))
         group.unreached = tuple(unreached)
-        group.until_search = max(FIRST_SEARCH, len(group.members) - len(unreached))
+        group.until_search = max(FIRST_SEARCH, len(group.objects) - len(unreached))
         return garbage
 
     def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
         """Return the objects that no object with a handle refers to. Forget deleted objects that left no trace."""
         writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
         if group.deleted:
-            left = writer.reached_from(group, group.members, targets)
+            left = writer.reached_from(group, group.objects, targets)
             for object_id in group.deleted.keys() - left.objects - left.owners:
                 del group.deleted[object_id], self._deleted[object_id]
-        reached = writer.reached_from(group, filter(is_kept, group.members), targets).objects
-        return [object_id for object_id in group.members if object_id not in reached]
+        reached = writer.reached_from(group, filter(is_kept, group.objects), targets).objects
+        return [object_id for object_id in group.objects if object_id not in reached]
 
     def _link(self, record: Record, given: list[int]) -> bool:
         """Merge the groups of the objects ``given`` into that of ``record``. Returns whether any was merged."""
@@ -531,14 +531,14 @@ class ObjectTable:
         """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
         if group is joining:
             return
-        if len(group.members) + len(group.deleted) < len(joining.members) + len(joining.deleted):
+        if len(group.objects) + len(group.deleted) < len(joining.objects) + len(joining.deleted):
             group, joining = joining, group
         self._set_codes(group, (*group.codes, *joining.codes))
         group.add_installed(joining.installed)
         self._dissolve(joining)
-        for record in joining.members.values():
+        for record in joining.objects.values():
             record.group = group
-        group.members.update(joining.members)
+        group.objects.update(joining.objects)
         group.deleted.update(joining.deleted)
         self._deleted.update(dict.fromkeys(joining.deleted, group))
 
@@ -633,7 +633,7 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
             result.close()  # Else Python warns that it was never awaited.
             return raised(TypeError("the result is a coroutine: await it in the method"))
         text = "the call was executed, and its changes stay, but its result cannot be pickled"
-        return raised(TypeError(f"{text}: {type(error).__name__}: {said(error)}"))
+        return raised(TypeError(f"{text}: {type(error).__name__}: {text_of(error)}"))
 
 
 def raised(error: BaseException) -> Answer:
@@ -643,7 +643,7 @@ def raised(error: BaseException) -> Answer:
     if type(error) is _CommandRefused:
         return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
-        error = RuntimeError(f"a replicated method raised {type(error).__name__}({said(error)})")
+        error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
     return Answer(Outcome.RAISED, encode_exception(error))
 
 

@@ -86,7 +86,7 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
     changes = {full_name: names[full_name] for full_name, cls in stored.items() if cls is not names[full_name]}
     changes = {full_name: cls for full_name, cls in changes.items() if fields_of(cls) == fields_of(stored[full_name])}
     changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
-    for record in group.members.values() if changes else ():
+    for record in group.objects.values() if changes else ():
         changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
     if changes:
         rebuild = Rebuild(group, library, effects, inbound, changes)
@@ -131,7 +131,7 @@ class Rebuild(Reader):
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
         self._stored = {code.id: code.stored for code in group.codes}
         self._old_targets: list[Any] = []
-        self._object_id = next(iter(group.members))
+        self._object_id = next(iter(group.objects))
 
     def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
         """Load a copy of the group with new code. The first of ``codes`` has the new class of ``record``."""
@@ -155,7 +155,7 @@ class Rebuild(Reader):
             loaded = self.load(group, data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
-            if code.id != group.members[object_id].code.id and instance is not None and type(instance) is not code.cls:
+            if code.id != group.objects[object_id].code.id and instance is not None and type(instance) is not code.cls:
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         return loaded
 
@@ -175,7 +175,7 @@ class Rebuild(Reader):
         before, group.codes = group.codes, tuple(map(library.retain, self._codes))
         for code in before:
             library.release(code)
-        for object_id, record in group.members.items():
+        for object_id, record in group.objects.items():
             record.code = library.codes[self._code_of[object_id].id]
         group.add_installed(package for code in group.codes for package in code.stored.installed)
         if group.data is None:
@@ -190,7 +190,7 @@ class Rebuild(Reader):
     def _prepare(self, group: Group) -> None:
         """Choose the code of the objects that are not upgraded. Copy changed variables into the new code."""
         kept: dict[Code, Code] = {}
-        for object_id, record in group.members.items():
+        for object_id, record in group.objects.items():
             if object_id not in self._code_of:
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)

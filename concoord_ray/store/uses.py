@@ -16,7 +16,7 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.reports import ObjectUse
 from concoord_ray.runtime.context import Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
-from concoord_ray.runtime.introspection import ADDRESS, said
+from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.sessions import Session
 
@@ -69,7 +69,7 @@ def shown(instance: Any) -> str:
     except BaseException as error:  # User code: the rest of the report is still given.
         if is_out_of_memory(error):
             raise
-        return f"<__repr__ raised {type(error).__name__}: {said(error)}>"
+        return f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
     if text == object.__repr__(instance):
         brief = Repr()
         brief.maxstring = brief.maxother = _BRIEF
