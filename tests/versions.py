@@ -58,7 +58,7 @@ def _requirement(package: str) -> Requirement:
 
 
 def _try_cloudpickles() -> int:
-    """Test pickling with the oldest and the newest cloudpickle, and let each read the files that the other writes."""
+    """Test pickling with the oldest cloudpickle. Then let it and the newest read the files that the other writes."""
 
     def run(release: Path, *arguments: str, files: Path | str = "") -> int:
         variables = {**os.environ, "PYTHONPATH": str(release), "CONCOORD_GOLDEN_FILES": str(files)}
@@ -69,10 +69,10 @@ def _try_cloudpickles() -> int:
         old, new = Path(folder, "oldest"), Path(folder, "newest")
         for release, wanted in ((old, f"{_CLOUDPICKLE}=={oldest(_CLOUDPICKLE)}"), (new, _requirement(_CLOUDPICKLE))):
             subprocess.run([sys.executable, *_PIP, "--target", release, str(wanted)], check=True, timeout=_TIMEOUT_S)
-        codes = []
+        # The whole suite runs on the release in constraints.txt, so only the oldest needs these tests.
+        codes = [run(old, "pytest", "-q", "-m", "not (ray or slow)", *_TESTS_OF_PICKLING)]
         for writer, reader in ((old, new), (new, old)):
             _say(next(writer.glob("*.dist-info")).stem)
-            codes.append(run(writer, "pytest", "-q", "-m", "not (ray or slow)", *_TESTS_OF_PICKLING))
             codes.append(run(writer, "tests.formats.write", files=writer))
             codes.append(run(reader, "pytest", "-q", "tests/formats", "-k", "logs_are_read", files=writer))
     return int(any(codes))
