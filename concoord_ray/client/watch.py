@@ -18,7 +18,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Watched(Protocol):
+class _WatchedHandle(Protocol):
     """The handle or proxy of a watched object."""
 
     def concoord_caller(self) -> tuple[Client, Callable[[str, tuple[Any, ...], dict[str, Any]], Call]]:
@@ -28,7 +28,7 @@ class Watched(Protocol):
 class _WatchByCalls(Watch[K, V]):
     """Calls ``changes`` whenever it has yielded all changes that it has received."""
 
-    def __init__(self, watched: Watched, after: int, timeout: float | None) -> None:
+    def __init__(self, watched: _WatchedHandle, after: int, timeout: float | None) -> None:
         self.version = after
         self._watched = watched
         self._timeout_s = timeout
@@ -58,7 +58,7 @@ class _WatchByCalls(Watch[K, V]):
 class WatchMethod:
     """The ``watch`` method of a handle or proxy."""
 
-    def __init__(self, watched: Watched) -> None:
+    def __init__(self, watched: _WatchedHandle) -> None:
         self._watched = watched
 
     def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
