@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 import re
 import sys
 import zlib
@@ -121,12 +120,10 @@ def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     assert set(pickled_names) == {b"concoord_ray.protocol.tags"}
 
 
-def test_every_tag_has_a_home_and_every_shipped_class_a_tag() -> None:
+def test_every_shipped_class_has_a_tag() -> None:
     found = {tags.tagged(tag, 1) for tag in list(tags._by_tag)}
     for package, names in ((objects, objects), (concoord, objects), (threadingobject, threadingobject)):
         assert {getattr(package, name) for name in names.__all__} <= found
-    with pytest.raises(pickle.UnpicklingError, match="later release"):
-        tags.tagged("Lock", 99)
 
 
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:

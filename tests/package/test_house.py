@@ -8,6 +8,7 @@ import ast
 import inspect
 import re
 import subprocess
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -91,3 +92,21 @@ def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:
         if PLACES.search(line) and not line.startswith("#!")
     ]
     assert found == []
+
+
+def test_no_two_classes_have_the_same_name() -> None:
+    names = Counter(node.name.lstrip("_") for _, node in nodes("") if isinstance(node, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1] == []
+
+
+def test_no_docstring_only_points_to_another() -> None:
+    documented = (
+        (where, node) for where, node in nodes("") if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    )
+    assert [where for where, node in documented if re.fullmatch(r"See \S+", ast.get_docstring(node) or "")] == []
+
+
+def test_the_tests_have_a_folder_for_each_folder_of_the_package() -> None:
+    folders = {path.parent.name for path in (ROOT / "concoord_ray").glob("*/__init__.py")} - {"threadingobject"}
+    assert folders - {path.parent.name for path in (ROOT / "tests").glob("*/test_*.py")} == set()
+    assert list((ROOT / "tests").glob("test_*.py")) == []
