@@ -17,6 +17,7 @@ INSIDE = {
     "SlowPeer": "A connection.",
     "_NotReady": "fetch_ticket, which asks again.",
     "TLSFailed": "A connection.",
+    "OtherFormat": "The search for data on the disks, which reports it as a refusal to start.",
     "WrongMember": "A connection.",
 }
 
