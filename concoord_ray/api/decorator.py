@@ -84,7 +84,7 @@ _OURS = f"{__name__.partition('.')[0]}."
 
 _warned: WeakSet[type] = WeakSet()
 
-#: The longest repr of a constructor argument that is stored whole. A longer one is cut, and gets a digest.
+#: The repr of a constructor argument is stored whole up to this length. A longer repr is cut and followed by its hash.
 _LONGEST_TEXT = 80
 
 
@@ -109,16 +109,16 @@ class ReplicatedClass(Generic[P, H_co]):
         return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Create an ordinary object, as a call of the class does: only in methods of replicated classes."""
+        """Create an unreplicated object, as ``Counter()`` does. Allowed only in methods of replicated classes."""
         return self._cls(*args, **kwargs)
 
     @property
     def __wrapped__(self) -> Any:
-        """The class for ordinary local objects, as in unit tests: ``Counter.__wrapped__(3).increment()``."""
+        """The class, for creating unreplicated objects in unit tests: ``Counter.__wrapped__(3).increment()``."""
         return LocalClass(self._cls)
 
     def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
-        """Return the same class with other ``Options``, by Ray's convention."""
+        """Return this class with the given ``Options`` overriding its current ones, like Ray's ``.options()``."""
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
@@ -201,14 +201,14 @@ def _encoded_class(cls: type) -> _EncodedClass:
             about = About(
                 class_id, _location(cls), method_help(cls, methods), cls.__module__, _source_digest(cls), PYTHON[1]
             )
-        else:  # Handles find the help of a shipped object by themselves.
+        else:  # A handle looks up the docstrings of this package's own classes locally.
             about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
         last = _last_encoded[cls] = _EncodedClass(encoded, methods, about)
     return last
 
 
 def _source_digest(cls: type) -> bytes:
-    """Return a digest of the source of a class and of the classes that it uses; empty if the class has no source."""
+    """Return a hash of the source code of a class and the classes it uses, or ``b""`` if its source is unavailable."""
     uses = version_of(cls).uses if goes_by_value(cls) else ()
     texts = [_source_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
     return hashlib.blake2b("".join(texts).encode(errors="replace"), digest_size=16).digest() if texts[0] else b""
@@ -222,7 +222,7 @@ def _source_text(cls: Any) -> str:
 
 
 def _location(cls: type) -> str:
-    """Return "file:line" of a class, for messages. If its source is unknown, return that of its first method."""
+    """Return the "file:line" of a class, or of its first method if the source of the class is unavailable."""
     try:
         return f"{inspect.getsourcefile(cls)}:{inspect.findsource(cls)[1] + 1}"
     except (OSError, TypeError):  # For example in a notebook or a Ray worker.
@@ -265,13 +265,13 @@ class _Constructor(OnClass):
             )
         init = self.of_class(instance, owner)
         if isinstance(instance, owner) and static(owner.__mro__, "__init__")[0] is object:
-            has_new = static(owner.__mro__, "__new__")[0] is not object  # ``__new__`` has taken the arguments.
+            has_new = static(owner.__mro__, "__new__")[0] is not object  # ``__new__`` has used the arguments.
             return (lambda *_, **__: None) if has_new else init
         return init
 
 
 class LocalClass:
-    """The value of ``Counter.__wrapped__``: the class ``Counter``, but free to create ordinary objects anywhere."""
+    """The value of ``Counter.__wrapped__``. It stands in for ``Counter``, and calling it creates an ordinary object."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -287,7 +287,10 @@ class LocalClass:
 
 
 def _may_construct(cls: type) -> bool:
-    """Return whether ``cls(...)`` is allowed: in an executor, by ``__wrapped__``, or in a local object's method."""
+    """Return whether ``cls(...)`` may create an ordinary, unreplicated object at this point of the call stack.
+
+    That is allowed in an executor, through ``cls.__wrapped__(...)``, and inside a method of any replicated class.
+    """
     if executing() is not None:
         return True
     frame: FrameType | None = sys._getframe(2)
@@ -314,7 +317,7 @@ def _is_method(frame: FrameType, cls: type) -> bool:
 
 
 class EditedClassWarning(UserWarning):
-    """An existing object is of another version of its class, and keeps that version's methods until ``upgrade``."""
+    """An existing object has a different version of its class, and keeps running that code until ``upgrade``."""
 
 
 def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
@@ -342,10 +345,10 @@ def _warn(text: str, category: type[Warning]) -> None:
 
 
 class LibraryMismatch(UserWarning):
-    """A replicated class uses a library that the members lack, or have in another version than this process."""
+    """A replicated class uses a library that the members lack, or whose version there differs from this process's."""
 
 
-#: For each class, the ``run_id`` of the ensemble whose libraries were last compared with those that the class uses.
+#: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
@@ -361,7 +364,7 @@ def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
 
 
 class ArgumentsIgnored(UserWarning):
-    """``get_if_exists=True`` found an object that was created with other arguments; it stays as it is."""
+    """``get_if_exists=True`` found an object that was created with other arguments. The new arguments are ignored."""
 
 
 def _argument_texts(
@@ -424,13 +427,14 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     are executed one at a time, in the same order on every replica.
 
     A handle among the arguments reaches a method as the object itself, and a replicated object in a result, also
-    ``self``, reaches the caller as its handle. An object without a name lives as long as another one stores it.
+    ``self``, reaches the caller as its handle. An object without a name lives as long as another replicated object
+    refers to it.
 
     A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
-    of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates one
-    anywhere.
+    of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates an
+    ordinary object anywhere.
 
-    Code that is certainly not deterministic is refused here (NotDeterministic), and code that may not be causes a
+    Code that is certainly not deterministic is refused by the decorator (NotDeterministic), and doubtful code causes a
     warning (NondeterminismWarning); see ``concoord_ray.api.determinism``. ``determinism="warn"`` only warns, and
     ``determinism="ignore"`` does not check.
     """
@@ -473,14 +477,17 @@ def upgrade(
 ) -> Handle[Any]:
     """Give an object a new class, as one command of the log, and return its handle.
 
-    State, identity, holders and waiters stay, and all handles reach the new code. ``migrate(obj)`` adapts the object's
-    attributes, and must be deterministic, like a method. If it raises, so does this call, and nothing has changed.
-    Values in the object's state get the new versions of their classes too: of the classes that ``cls`` uses, of the
-    other classes of its package that this process has imported, and of ``classes``. An upgrade ends a quarantine.
+    The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
+    ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
+    this call raises too, and nothing has changed. An upgrade ends a quarantine.
 
-    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If it has had the version
-    before, as when an old worker starts again, it keeps its later one, and EditedClassWarning says so. ``force=True``
-    upgrades and migrates in both cases, for example to roll back. ``ensemble`` is by default that of the decorator.
+    Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
+    the same package as ``cls`` and has been imported by this process.
+
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
+    version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
+    happens when a worker with old code starts again. ``force=True`` upgrades and migrates in both cases, for example to
+    roll back. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
     chosen = {}
@@ -539,7 +546,10 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
 
 
 def attach_or_init(ensemble: str) -> Attachment:
-    """Return the attachment to an ensemble; start it with the settings of the environment if it does not exist."""
+    """Return this process's ``Attachment`` (its client and the ensemble's description) for the named ensemble.
+
+    If there is no such ensemble, start it with the settings in the ``CONCOORD_*`` environment variables.
+    """
     found = find_attachment(ensemble)
     if found is None and not ray.is_initialized():
         ray.init()  # The cluster that this connects to may have the ensemble.

@@ -4,14 +4,14 @@ Replicas execute the same methods in the same order and must reach the same stat
 this, and it shows only later, on another machine, as a divergence. So ``check`` reads the bytecode of the methods, and
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
-**Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, texts
-with addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, ``print``, changes
-of globals.
+**Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, and strings
+that contain memory addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set,
+``print``, changes of globals.
 
 A false alarm is worse than a miss, since replicas compare their states as well (``pickling.digest``). So the check
-follows names (globals, imports, attributes of modules, classes and ``self``) and hardly any data. It does not read
-``@readonly`` methods, which run on one replica only, nor methods that run in the caller's process, nor installed
-packages other than the class's own.
+resolves names (globals, imports, and attributes of modules, classes and ``self``), but hardly tracks the flow of data.
+It does not read ``@readonly`` methods, which run on one replica only, nor methods that run in the caller's process, nor
+installed packages other than the class's own.
 """
 
 from __future__ import annotations
@@ -45,16 +45,17 @@ Determinism = Literal["refuse", "warn", "ignore"]
 #: This package's own classes are checked by its tests, not in every process that imports them.
 _OURS = f"{__name__.partition('.')[0]}."
 _OUR_FILES = str(Path(__file__).resolve().parents[1])
-#: The most functions read for one class.
+#: The check reads at most this many functions for one class.
 _FUNCTIONS = 300
 
 #: Prefixes of the instructions that pop values and push none. All other instructions replace the values that they pop.
 _TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
-#: Lazy modules whose attributes the check may load. In other modules it sees only loaded ones, since loading is slow.
+#: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
+#: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures", "numpy")
 #: Functions for which the order of their argument does not matter.
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
-#: Functions that write texts for people.
+#: Functions that print or log a message.
 _WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
 
 
@@ -63,7 +64,7 @@ class NondeterminismWarning(UserWarning):
 
 
 def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
-    """Check a class with these methods (``runtime.methods.method_flags``), and refuse it or warn.
+    """Check that the methods of a class are deterministic. ``methods`` comes from ``runtime.methods.method_flags``.
 
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
@@ -100,7 +101,7 @@ _LATER = "use concoord.call_later(seconds, self.method), and let callers wait by
 
 # fmt: off
 #: ``*`` stands for all names in a module's ``__all__``. ``gmtime/0`` means that a call breaks the rule only if it has
-#: at most 0 arguments; so ``fspath/-1`` exempts ``fspath``. If two rules have the same name, the first one applies.
+#: at most 0 arguments; so ``fspath/-1`` exempts ``fspath``. If two rules have the same name, the first rule applies.
 _RULES = (
     Rule("reads the clock of its replica", "use concoord.now(), or pass the time as an argument", """
         time: time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns thread_time
@@ -171,9 +172,10 @@ _ORDER = Rule("depends on the order of a set, which differs between replicas",
 
 @functools.lru_cache(maxsize=1)
 def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
-    """Return (rule, name, most arguments, object) for each banned object, by the object's id.
+    """Return a table of the functions and other objects that ``_RULES`` bans, keyed by their ``id``.
 
-    Only imported modules are searched. ``_loaded`` is their number, so that a new import renews the cache.
+    Each value is (rule, name for messages, largest number of arguments with which a call is banned, object). Only
+    imported modules are searched. ``_loaded`` is the number of imported modules, so a new import invalidates the cache.
     """
     found: dict[int, tuple[Rule, str, float, Any]] = {}
     for rule in _RULES:
@@ -191,7 +193,7 @@ def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
 
 
 def _is_code(obj: Any) -> bool:
-    """Return whether an object can be called, or is a method or property as its class holds it."""
+    """Return whether an object is callable, or is a descriptor such as a ``classmethod`` or a ``property``."""
     return callable(obj) or hasattr(type(obj), "__get__")
 
 
@@ -212,7 +214,7 @@ class Finding(NamedTuple):
 
 
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
-    """Return the findings in a class: in its constructor, its guards, and the methods that go through the log."""
+    """Return the nondeterministic lines in a class's constructor, ``@when`` conditions and methods that use the log."""
     scan = _Scan(cls)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
         try:
@@ -224,7 +226,7 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
 
 
 class _Scan:
-    """The findings in one class, from all functions that its methods use."""
+    """Collects the ``Finding``s of one class, from its methods and all the functions that they use."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -232,13 +234,14 @@ class _Scan:
         self._seen: set[CodeType] = set()
         #: The method that is being read, as "Class.method".
         self.method = ""
-        #: The findings. One that comes with an attribute is reported only if that attribute turns out to be a set.
+        #: The findings, each with an optional attribute name. A finding with an attribute is reported only if that
+        #: attribute turns out to be a set.
         self.found: dict[tuple[str, int, str], tuple[Finding, str | None]] = {}
-        #: Whether an attribute, such as ``Class.name``, was a set each time that a method set it.
+        #: For each attribute, written "Class.name": whether every value that the methods assign to it is a ``set``.
         self.are_sets: dict[str, bool] = {}
 
     def read_method(self, name: str, flags: int) -> None:
-        """Read a method and its guard, unless it runs on one replica alone."""
+        """Check a method and its ``@when`` condition. Skip ``@readonly`` methods, which run on one replica only."""
         self.method = f"{self._cls.__name__}.{name}"
         member = static(self._cls.__mro__, name)[1]
         if not flags & MethodFlag.READONLY:
@@ -251,14 +254,14 @@ class _Scan:
         self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
 
     def is_users(self, function: FunctionType) -> bool:
-        """Return whether to read a function: if it is not installed, or belongs to the package of the class."""
+        """Return whether a function is the user's code: in the checked class's package, or in no installed package."""
         if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
             return True
         file = function.__code__.co_filename
         return not (file.startswith(("<frozen", _OUR_FILES)) or is_installed(file))
 
     def read(self, member: Any, cls: type | None) -> None:
-        """Read the user's functions in ``member``, which is an attribute of ``cls`` if that is known."""
+        """Check the user's functions in ``member``. ``cls`` is the class that ``member`` belongs to, if known."""
         for function in functions(member):
             code = function.__code__
             if code in self._seen or len(self._seen) >= _FUNCTIONS or not self.is_users(function):
@@ -278,7 +281,7 @@ class _Scan:
 class _Value(NamedTuple):
     """A value as far as the check knows it: the object itself, or only its class, or only its name."""
 
-    #: The last name by which the code reached it.
+    #: The variable or attribute name through which the code most recently accessed the value.
     name: str = ""
     obj: Any = None
     cls: type | None = None
@@ -316,7 +319,7 @@ def _effect(step: dis.Instruction, *, jump: bool = False) -> int:
 
 
 class _Function:
-    """Reads one function from the first instruction to the last, with a stack of what is known of the values.
+    """Checks the bytecode of one function from start to end, simulating the interpreter's stack with ``_Value``s.
 
     At a call the stack holds the callee and its arguments, above those of the calls around it. An instruction without a
     branch in ``_result`` only changes the height of the stack, as ``dis`` reports it. So the new instructions of a
@@ -337,7 +340,7 @@ class _Function:
         self._stack = [_BLANK] * (50 - sum(min(_effect(step), 0) for step in self._steps))
 
     def read(self) -> None:
-        """Read the function, and then those that are defined in it."""
+        """Check the function, and then the functions nested in it."""
         stack = self._stack
         heights: dict[int, int] = {}
         for at, step in enumerate(self._steps):
@@ -408,7 +411,7 @@ class _Function:
         return None
 
     def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
-        """Read the function that a name stands for, assuming that the code which gets the function will call it."""
+        """Return the ``_Value`` for a name. If ``obj`` is a function, assume that it is called, and check it too."""
         if obj is os.environ:
             self._note("os.environ", _bans(len(sys.modules))[id(obj)][0])
         elif _is_code(obj):
@@ -416,7 +419,7 @@ class _Function:
         return _Value(name, obj)
 
     def _attribute(self, of: _Value, name: str) -> _Value:
-        """Return what is known of an attribute, and read the code behind it."""
+        """Return what is known of an attribute. If it is a function, method or property, check its code too."""
         if isinstance(of.obj, ModuleType):
             is_lazy = of.obj.__name__ in _LAZY
             return self._use(name, getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name))
@@ -464,7 +467,7 @@ class _Function:
         return _Value(cls=obj) if is_known or static(obj.__mro__, "__new__")[0] is object else _BLANK
 
     def _is_loop(self) -> bool:
-        """Return whether the iterator just made is for a loop, or a comprehension whose result has an order."""
+        """Return whether the current GET_ITER instruction starts a ``for`` loop, or a list or dict comprehension."""
         for step in self._steps[self._at + 1 :]:
             if step.opname.startswith("CALL"):  # Up to Python 3.11 comprehensions are functions.
                 before = [each.argval.co_name for each in self._steps[: self._at] if inspect.iscode(each.argval)]
@@ -474,18 +477,18 @@ class _Function:
         return False
 
     def _order(self, value: _Value) -> None:
-        """Check a value that is iterated over, unless the function sorts, or the order cannot affect the result."""
+        """Report iteration over a set, unless the function sorts something or the order cannot affect the result."""
         is_inner = self._code.co_name in ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
         is_sorted = not {"sort", "sorted"}.isdisjoint(self._code.co_names)
         if (value.is_set or value.attribute) and not (is_inner or is_sorted or self._is_within(_ORDERLESS)):
             self._note("items of a set one by one", _ORDER, value.attribute)
 
     def _is_within(self, callees: frozenset[str]) -> bool:
-        """Return whether the value will be part of an argument of one of these functions."""
+        """Return whether the current instruction computes part of an argument to a function named in ``callees``."""
         return any(each.name in callees for each in self._stack)
 
     def _show(self, value: _Value) -> None:
-        """Check a value that is formatted into a string, unless the string is only printed or logged."""
+        """Report formatting of a set, or of an object whose repr has a memory address, unless printed or logged."""
         if self._is_within(_WRITERS):
             return
         self._order(value)

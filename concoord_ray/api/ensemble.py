@@ -1,8 +1,9 @@
 """Start, inspect, resize and stop ensembles: the functions that users call.
 
-``init`` is idempotent, and several processes may call it at once: ``cluster.records`` decides the plan, actors are
-created only if they do not exist, and one put-if-absent decides the first view. So exactly one ensemble results, even
-if some of these processes die half-way. If the start is given up meanwhile, each process stops what it has started.
+``init`` is idempotent, and several processes may call it at once. They agree on one ``Plan`` (the ensemble's id, secret
+and settings) through ``cluster.records``, actors are created only if they do not exist, and one put-if-absent decides
+the first view. So exactly one ensemble results, even if some of these processes die half-way. If the start is abandoned
+meanwhile, each process stops the actors that it has started.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
-#: Time without a leader before ``init`` says why it waits.
+#: After waiting this long for a leader, ``init`` logs the reason.
 _LEADERLESS_S = 10.0
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -104,11 +105,11 @@ class Ensemble:
     def resize(
         self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
     ) -> EnsembleStatus:
-        """Change the number of acceptors and replicas, while calls go on; return when it is done.
+        """Change the number of acceptors and replicas without interrupting calls, and wait until that is done.
 
-        A number that is not given keeps its last target, also that of an interrupted resize. The resize is a view
-        change: a majority of the old view agrees to the new one, and from then on only majorities of the new one count.
-        Actors of removed members are stopped.
+        If ``replicas`` or ``acceptors`` is omitted, the number last asked for applies, even if that resize was
+        interrupted. The resize is a view change: a majority of the old view agrees to the new one, and from then on
+        only majorities of the new view count. Actors of removed members are stopped.
 
         Raises ConfigurationError if the numbers are impossible, or Ray cannot place the new members: then nothing has
         changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. If
@@ -138,29 +139,31 @@ def init(
 ) -> Ensemble:
     """Start the ensemble called ``name``, or attach to it if it runs.
 
-    Wherever no ensemble is named, it is the one in ``CONCOORD_ENSEMBLE``, or else the one called "default".
+    Here and in all other functions, the ensemble's name defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
 
     A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
     the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, in memory.
 
     ``acceptors`` store the log, and any minority of them may die; ``replicas`` execute calls, and all but one may die.
-    ``registries`` keep the directory of members. A process that is silent for ``session_ttl_s`` loses what it holds.
+    ``registries`` keep the members' addresses. A process that is silent for ``session_ttl_s`` loses its locks and other
+    grants.
 
     ``storage`` is a directory on the disk of every node. With it, everything is on disk before it is acknowledged.
     After all actors, or all of Ray, have stopped, the same call starts the ensemble again as it was, on the nodes that
-    have its data; it waits for as many of them as are necessary. Start Ray on all nodes first: if no node with data is
+    have its data; it waits until enough of those nodes are up. Start Ray on all nodes first: if no node with data is
     up, nothing shows that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's
     directory: an acceptor that has forgotten a promise can undo decisions. Rename the directory instead, as in
-    ``acceptor-0.bad``, and a view change adds a new acceptor.
-    Without ``storage``, a majority of the acceptors and one replica must stay alive.
+    ``acceptor-0.bad``, and a view change adds a new acceptor. Without ``storage``, a majority of the acceptors and one
+    replica must stay alive.
 
-    Members are kept apart as nodes come and go. With ``placement="SPREAD"`` they share nodes while there are too few;
-    with ``STRICT_SPREAD`` they never do. ``label_selector`` chooses nodes, in Ray's syntax; of these, nodes that are
-    not spot and have no GPUs are preferred. ``failure_domain`` is a label, such as the zone, to spread them over too.
-    Members have the cluster's environment and ``runtime_env``, not the ``runtime_env`` of the calling job.
+    Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
+    there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
+    syntax; among the matching nodes, those that are not spot instances and have no GPUs are preferred.
+    ``failure_domain`` names a node label, such as the zone; members are spread over its values too. Members run in the
+    cluster's environment plus the ``runtime_env`` given here, not in the ``runtime_env`` of the calling job.
 
-    ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the logs of all
-    members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
+    ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the log messages
+    of all members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
 
     Raises ConfigurationError if the settings cannot work or contradict the existing ensemble, or if within
     ``timeout_s`` the members cannot be placed, too few of the nodes with data are up, or a recovery has not ended. Safe
@@ -174,7 +177,7 @@ def init(
 
 
 def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
-    """Do the work of ``init``. An existing ensemble must agree with ``settings``; ``defaults`` only shape a new one."""
+    """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one."""
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
     check_name(name)
@@ -187,7 +190,7 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
 
 
 def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan:
-    """Return the plan of the ensemble, once all of its actors run."""
+    """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run."""
     plan, is_ours = _find_or_propose(name, config, given, until_s)
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
@@ -202,7 +205,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
-    """Wait until the ensemble answers, also if this process has a session already. Log why, if that takes long."""
+    """Wait until the leader answers, even if this process has a session already. Log the reason for a long wait."""
     client, logged = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
     while True:
         left_s = until_s - time.monotonic()
@@ -222,9 +225,10 @@ def _await_leader(plan: Plan, until_s: float) -> None:
 
 
 def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
-    """Return the plan of the ensemble with this name, and whether this call has proposed that plan.
+    """Return the ``Plan`` (id, secret and settings) of the named ensemble, and whether this call has registered it.
 
-    If there is no such ensemble, a plan is proposed: a restart if the nodes' disks have data, else an empty ensemble.
+    If there is no such ensemble, register a ``Plan`` in Ray's GCS. It is for a restart if the nodes' disks have data,
+    and for an empty ensemble otherwise.
     """
     size = Size(config.acceptors, config.replicas)
     while True:
@@ -246,7 +250,7 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
 
 
 def _await_end(name: str, until_s: float) -> NameRecord:
-    """Return the record of the name. If the ensemble with this name is being stopped, wait until it is gone."""
+    """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
     while (held := records.find_record(name)).is_ending:
         if time.monotonic() > until_s:
             rescued = None if held.plan is None else held.plan.rescued
@@ -267,8 +271,8 @@ def _await_end(name: str, until_s: float) -> NameRecord:
 def shutdown(name: str | None = None) -> None:
     """Stop the ensemble. No effect if there is none.
 
-    Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` starts it again from them. To
-    remove them, delete the directory ``<storage>/<name>`` on every node.
+    Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` restarts the ensemble from
+    that data. To remove the data, delete the directory ``<storage>/<name>`` on every node.
     """
     if not ray.is_initialized():
         return
@@ -304,8 +308,9 @@ def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str 
 def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
     """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
 
-    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to those of its
-    decorator. Raises TypeError if the object is of another class, and lacks methods of this one.
+    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
+    the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
+    ``cls``.
     """
     cls = get_origin(cls) or cls
     if cls is not None and not isinstance(cls, type):
@@ -347,18 +352,19 @@ def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100)
 def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
     """Return a report on one object: its class, methods, repr and size, who holds it and who waits in it.
 
-    Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if there is none.
+    Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if no object has this name.
     Linearizable, safe to retry.
     """
     return decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
 
 
 def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
-    """End a session, given by its number in ``ps``, as if its process had died; return what it held and waited for.
+    """End a session as if its process had died, and return what the session held and waited for.
 
-    What it held is released at once, and granted to those who wait. The process itself goes on: its waiting calls, or
-    else its next one, fail with SessionExpired, and the call after that opens a new session. Until then only a fencing
-    token keeps it from writing as if it still held a lock. Raises ConfigurationError if there is no such session.
+    ``session`` is the number that ``ps`` shows. Everything that the session held is released at once, and granted to
+    waiting calls. The process itself keeps running: its waiting calls, or else its next call, fail with SessionExpired,
+    and the call after that opens a new session. Until then only a fencing token keeps the process from writing as if it
+    still held a lock. Raises ConfigurationError if there is no such session.
     """
     return decode_session_uses(
         ask(or_default(ensemble), EndSession(_positive(session), _positive(limit)), readonly=False)[1]
@@ -366,11 +372,11 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
 
 
 def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager within which this process may be silent for ``seconds`` and keep what it holds.
+    """Return a context manager that extends this process's lease to ``seconds`` for the duration of the block.
 
-    Use it around a native call that holds the GIL for longer than ``session_ttl_s``. If the process hangs or its node
-    is lost meanwhile, others wait that long. If blocks overlap, the longest lease applies. A lease never shortens
-    ``session_ttl_s``.
+    The process may then be silent for that long without losing its locks. Use it around a native call that holds the
+    GIL for longer than ``session_ttl_s``. If the process hangs or its node is lost meanwhile, other processes wait that
+    long for its locks. If blocks overlap, the longest lease applies. A lease never shortens ``session_ttl_s``.
     """
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
@@ -395,13 +401,14 @@ def delete(target: str | Handle[Any] | Typed, *, namespace: str | None = None, e
 def resume(
     target: str | Handle[Any] | Typed, *, discard_calls: bool = False, ensemble: str | None = None
 ) -> Handle[Any]:
-    """End the quarantine of an object, given by name or handle, and of those that share state with it.
+    """End the quarantine of an object, given by name or handle, and of the other objects in its group.
 
-    It continues with the same code from its last good state: the one before the call at fault, or, after a divergence,
-    the leader's. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
+    The object continues with the same code from its last good state. That is the state before the faulty call or, after
+    a divergence, the leader's state. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to
+    repeat.
 
-    If the fault was found while the log was replayed, calls after it had been answered already. These calls were kept,
-    and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+    If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
+    calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
 
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
@@ -414,7 +421,7 @@ def resume(
 
 
 def or_default(name: str | None = None) -> str:
-    """Return the name of an ensemble; for None, of the default one."""
+    """Return ``name``, or the name of the default ensemble if ``name`` is None."""
     if name is not None:
         return name
     of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
@@ -439,7 +446,7 @@ def name_prefix(namespace: Any) -> str:
 
 
 def full_name(name: Any, namespace: Any) -> str:
-    """Return the name by which the ensemble knows an object; a full name stays as it is. Raises ConfigurationError."""
+    """Return an object's name with the prefix "namespace/", unless it has that already. Raises ConfigurationError."""
     prefix = name_prefix(namespace)
     return prefix + checked_object_name(name).removeprefix(prefix)
 
@@ -451,7 +458,7 @@ def check_name(name: Any) -> None:
 
 
 def checked_object_name(name: Any) -> str:
-    """Return ``name``. Raises ConfigurationError if no object can have it."""
+    """Return ``name``. Raises ConfigurationError unless it is a valid name for an object."""
     if not name or not isinstance(name, str):
         raise ConfigurationError(f"name={name!r}: an object's name is a string with at least one character.")
     try:

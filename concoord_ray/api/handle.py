@@ -49,7 +49,7 @@ _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"
 
 
 class _Doc:
-    """A ``__doc__`` for ``Method``: the class shows its own docstring, an instance that of the replicated method."""
+    """A ``__doc__`` descriptor for ``Method``. On an instance it returns the docstring of the replicated method."""
 
     def __init__(self, of_class: str | None) -> None:
         self._of_class = of_class
@@ -61,8 +61,9 @@ class _Doc:
 class Method(Generic[P, R]):
     """One method of one object. Calling it blocks until the reply has arrived.
 
-    ``P`` and ``R`` are its parameters and result, known for shipped objects and with ``@method``. ``help`` and
-    ``inspect.signature`` describe the method of the object's class, also in processes without that class.
+    ``P`` and ``R`` are the types of its parameters and result. Type checkers know them for this package's objects, and
+    for methods decorated with ``@method``. ``help`` and ``inspect.signature`` describe the method of the object's
+    class, also in processes without that class.
     """
 
     __slots__ = ("_flags", "_handle", "_is_readonly", "_name", "_object_id", "_owner", "_timeout_s")
@@ -106,11 +107,11 @@ class Method(Generic[P, R]):
         return self._handle.concoord_help(self._name)
 
     def __bool__(self) -> bool:
-        """Refuse ``if handle.closed:``. A local object's attribute may be a method here, and would always be true."""
+        """Raise TypeError, because ``if handle.closed:`` would test the method, not its result, and always be true."""
         raise TypeError(f"{self!r} is a method: call it to get its value")
 
     def options(self, *, timeout: float | None = None, **ray_options: Any) -> Method[P, R]:
-        """Return this method with a limit, in seconds, on the time to the reply. After it the call is cancelled.
+        """Return this method with a timeout: a call that has no reply after ``timeout`` seconds is cancelled.
 
         When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
         unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
@@ -119,8 +120,8 @@ class Method(Generic[P, R]):
         If there is no confirmation within ``cancel_timeout_s``, because there is no leader or a slow method delays it,
         OutcomeUnknown is raised: the call may have been executed, or may still be.
 
-        With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a call that waits, and has no
-        effect on one that only takes long.
+        With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
+        effect on a call that is merely slow.
 
         Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit. Ray's own
         options are accepted, or refused with what to write instead (ConfigurationError).
@@ -130,11 +131,11 @@ class Method(Generic[P, R]):
         return type(self)(self._handle, self._name, self._flags, checked_timeout(timeout), self._owner)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
-        """Refuse: the nodes of Ray's graphs are tasks and actors."""
+        """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
 
     def of_caller(self) -> Method[P, R]:
-        """Return this method with its owner fixed: the current thread or task, even if another one makes the calls."""
+        """Return this method with the current thread or task as the owner of all its calls, whoever makes them."""
         return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner())
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -149,7 +150,7 @@ class Method(Generic[P, R]):
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Make the call, and await the result, on any event loop.
 
-        The owner is the task that makes the call, even if another one awaits it, as in ``asyncio.wait_for``.
+        The owner is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
         return self._aio(args, kwargs, self._owner or current_owner())
 
@@ -178,11 +179,11 @@ class Method(Generic[P, R]):
     def remote(self, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]:
         """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
 
-        Outside of an event loop it may wait for the reply, since a ref that is ready at once is cheaper: up to 3 ms, or
-        20 ms if the call acquires something.
+        Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
+        value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something.
 
-        A call that acquires something, as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef is
-        gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before
+        A call that acquires something, such as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef
+        is gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before
         Ray has reported the loss of the references, the caller keeps the grant, since it may have seen that the ref was
         ready. The call is not cancelled in two cases: after a cancelled ``await``, where Ray keeps its reference until
         the call has ended, and with a version of Ray that does not report lost references. To limit a wait without
@@ -205,7 +206,7 @@ class Method(Generic[P, R]):
         used: list[Any] | None = None,
         owner: str | None = None,
     ) -> Call:
-        """Return the command for the log; add the handles among its arguments to ``used``.
+        """Build the ``Call`` command, and append any handles among the arguments to ``used``.
 
         ``owner`` owns the call; by default the current thread or task does.
         """
@@ -236,7 +237,7 @@ class _GivingBack(Method[P, R]):
             raise
 
     def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Make the call in the background, because its caller was interrupted before the call had ended."""
+        """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
         with contextlib.suppress(Exception):  # If the first error was no interrupt, it may occur here again.
             client = self._handle.concoord_attachment().client
             if call is None and not _refs(args, kwargs):
@@ -267,7 +268,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
     handle itself is always true.
     """
 
-    if not TYPE_CHECKING:  # To type checkers the shipped classes are handles with constructors of their own.
+    if not TYPE_CHECKING:  # For type checkers, ``Lock`` and the like are handles with their own constructors.
 
         def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
             """Create a handle whose class has the object's operators."""
@@ -334,7 +335,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return cast("Method[..., Any]", made)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Refuse: it would change this handle in this process, and not the object."""
+        """Raise AttributeError: an assignment would change only this handle, not the replicated object."""
         if name not in _OWN:
             raise AttributeError(
                 f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
@@ -358,7 +359,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return self._info
 
     def concoord_update(self, info: ObjectInfo) -> None:
-        """Take over the methods of a later version of the object."""
+        """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object."""
         if info.version >= self._info.version and info != self._info:
             before, self._info = self._info, info
             for name in before.methods:
@@ -380,13 +381,16 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""
-        from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load them.
+        from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load this.
 
         sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
         return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
 
     def concoord_attachment(self) -> Attachment:
-        """Return this process's attachment to the ensemble. Raises NoSuchObject if it was shut down."""
+        """Return this process's ``Attachment`` (its client and the ensemble's description) for the object's ensemble.
+
+        Raises NoSuchObject if that ensemble was shut down.
+        """
         attachment = attachment_to(self._ensemble_name, self._ensemble)
         if attachment.plan.ensemble != self._ensemble:
             raise NoSuchObject(
@@ -416,7 +420,7 @@ def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
     known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         lifeline.hold(known[0], at_once=True)
-    elif name:  # Attach on a thread. Attaching asks Ray, and Ray may be unpickling this handle on its event loop.
+    elif name:  # Connect on a thread: that calls Ray, which may be unpickling this handle on its event loop.
         threading.Thread(target=_attach_and_hold, args=(lifeline, name, ensemble), daemon=True).start()
     return Handle(name, ensemble, info, lifeline)
 
@@ -425,7 +429,7 @@ calls.make_handle = received
 
 
 def _attach_and_hold(lifeline: Lifeline, name: str, ensemble: str) -> None:
-    """Attach to the ensemble, unless it was shut down, and tell it that this process still uses the object."""
+    """Connect to the ensemble, unless it was shut down, and report that this process uses the ``lifeline``'s object."""
     attachment = find_attachment(name, ensemble)
     if attachment is not None and attachment.plan.ensemble == ensemble:
         lifeline.hold(attachment.client, at_once=True)
@@ -446,7 +450,7 @@ def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
 
 
 def resolved(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments with ObjectRefs replaced by their values. Waits for them."""
+    """Wait for any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
     refs = _refs(args, kwargs)
     return _filled(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
 

@@ -12,7 +12,7 @@ from typing import Any
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.methods import static
 
-#: Ray's options that are accepted with any value, since a replicated object does what they are for anyway.
+#: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
 _MET = frozenset(
     """allow_out_of_order_execution concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
@@ -30,7 +30,7 @@ _INSTEAD = {
     "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
 }
-#: Values of these options that are accepted, since they ask for nothing special.
+#: Default values of options in ``_INSTEAD``. An option that is set to its default is accepted.
 _DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
 

@@ -1,8 +1,8 @@
 """Back up an ensemble, and start it again from a backup or from a surviving replica.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
-is first written to a rescue file. Every later error names that file, and so do the plans of both ensembles until the
-new one runs (``Plan.rescued``).
+is first written to a rescue file. Every later error names that file, and until the new ensemble runs, the ``Plan``
+records of both ensembles name it too (``Plan.rescued``).
 
 The new ensemble takes the name directly from the old one. Until the first view is decided, only the recovery can start
 its members, and callers of ``init`` wait. After an interruption the name stays taken, so that no empty ensemble begins
@@ -50,7 +50,7 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 
 logger = logging.getLogger(__name__)
 
-#: How long a replica that has left the view because of a fault may take to return its state.
+#: Timeout for fetching the state of a replica that has left the view because of a fault.
 _FAULTY_ANSWERS_S = 10.0
 _FILE_NAME = "state"
 
@@ -59,7 +59,7 @@ class _RecoveredState(NamedTuple):
     """A state to start the new ensemble from."""
 
     data: bytes
-    #: Where the state is from, for the log.
+    #: Where the state came from, for log messages.
     origin: str
     #: The rescue file of an earlier recovery, if the state was read from one.
     file: Rescued | None = None
@@ -68,8 +68,8 @@ class _RecoveredState(NamedTuple):
 def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.0) -> int:
     """Write the state of the whole ensemble to a file on this process's machine, while calls go on.
 
-    It includes everything that was acknowledged before this call. Return the first slot of the log that is not in it.
-    The file is written completely or not at all, and has a checksum. Safe to repeat.
+    The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
+    include. The file is written completely or not at all, and has a checksum. Safe to repeat.
 
     Raises ConfigurationError, at once, if ``path`` cannot be written; QuorumLost if there is no leader; SnapshotFailed
     if the state contains something that cannot be pickled; CallTimeout if no replica returns its state in time.
@@ -95,21 +95,22 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
 def recover(
     name: str | None = None, *, source: str | Path | None = None, timeout_s: float = 120.0, **settings: Any
 ) -> Ensemble:
-    """Start the ensemble again from what is left, after a majority of the acceptors was lost for good. Never automatic.
+    """Restart an ensemble that has permanently lost a majority of its acceptors. This never happens automatically.
 
-    The state is that of the file ``source`` (from ``concoord.backup``), or else of the most advanced replica that is
-    alive, or that has left with a ``fault``, such as a failed disk. **Calls that were acknowledged after that state are
-    lost**; a warning says at which slot it ends. The old ensemble is stopped; its data, if it had ``storage``,
-    stay on disk. The new one has another id: handles must be fetched again, old sessions end within
-    ``session_ttl_s`` and release what they held, and fencing tokens are higher than all earlier ones. ``settings`` are
-    as for ``init``; without any, the old ensemble's apply.
+    The state comes from the file ``source``, written by ``concoord.backup``. Without a ``source`` it comes from the
+    most advanced replica that still answers, even if that replica has left the view with a ``fault`` such as a failed
+    disk. **Calls that were acknowledged after that state are lost**; a warning says at which slot it ends. The old
+    ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
+    fetched again, old sessions end within ``session_ttl_s`` and release what they held, and fencing tokens are higher
+    than all earlier ones. ``settings`` are as for ``init``; without any, the old ensemble's apply.
 
     Without a ``source``, raises ConfigurationError if the ensemble needs no recovery, or if nothing is left of it.
     **With a source the recovery always happens**: even a healthy ensemble goes back to the state of the file, and the
     warning says how many slots it loses.
 
-    After an interruption, by ``timeout_s`` or the death of this process, call it again. Without a ``source`` the state
-    is kept in a file meanwhile; errors name it, and a call on the same machine finds it.
+    If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. Without a
+    ``source``, the state is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
+    same machine finds it.
     """
     check_name(name := or_default(name))
     if not ray.is_initialized():
@@ -151,7 +152,7 @@ def recover(
 
 
 def _take_over(plan: Plan, old: Plan | None, seed: bytes, until_s: float) -> None:
-    """Replace the old ensemble, if there is one, by the new one, started from ``seed``."""
+    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from the snapshot ``seed``."""
     if old is not None:
         destroy(old, plan)
     held = records.find_record(plan.name)
@@ -165,7 +166,7 @@ def _take_over(plan: Plan, old: Plan | None, seed: bytes, until_s: float) -> Non
 
 
 def _rescue(old: Plan, data: bytes) -> Rescued:
-    """Write the last state of an ensemble that will be stopped to a file; return where it is."""
+    """Save the state of an ensemble that is about to be stopped in a rescue file, and return the file's location."""
     storage = Path(old.config.storage) if old.config.storage else None
     with machine_faults(storage or Path(tempfile.gettempdir())):
         if storage is not None and storage.is_dir():
@@ -200,7 +201,7 @@ def checked_source(source: str | Path) -> Path:
 
 
 def _describe_loss(old: Plan, head: SnapshotHeader) -> str:
-    """Return a text that says how much of the replaced ensemble is lost, as far as its replicas report it."""
+    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond the backup."""
     reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
     if reached == 0:
         return ""
@@ -221,7 +222,7 @@ def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s:
 
 
 def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _RecoveredState:
-    """Return the most advanced state: of replicas that are alive or have left, or from an interrupted recovery."""
+    """Return the most advanced state among live replicas, faulty replicas and an earlier recovery's rescue file."""
     states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
     best = max(states, key=lambda state: snapshot_header(state.data).next_slot, default=None)
     living = [(replica.index, replica.applied_slot) for replica in _living(found) if replica.applied_slot]
@@ -250,7 +251,7 @@ def _rescued_states(old: Plan) -> list[_RecoveredState]:
 
 
 def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float) -> list[_RecoveredState]:
-    """Return the states of replicas that have left because of a fault, as far as they answer."""
+    """Fetch the state of each replica that has left the view because of a fault. Skip replicas that do not answer."""
     states = []
     for replica in found.replicas:
         if replica.fault is None or replica.alive:
@@ -274,7 +275,7 @@ def _living(found: EnsembleStatus) -> list[MemberStatus]:
 def _state_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: float) -> tuple[int, bytes]:
     """Return the index and state of the first replica that answers.
 
-    ``replicas`` are pairs of an index and a slot; that replica's state must include every slot below that one. Each
+    ``replicas`` are pairs of an index and a slot; that replica's state must include every slot below that slot. Each
     replica gets a share of the remaining time. Raises CallTimeout, or SnapshotFailed if the state cannot be saved.
     """
     refusals = []

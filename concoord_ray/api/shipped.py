@@ -1,4 +1,4 @@
-"""The shipped objects with ``@replicated``, as ``concoord.Lock`` and the like; and ``MultiLock``."""
+"""The package's own classes, decorated with ``@replicated`` (``concoord.Lock`` and so on), and ``MultiLock``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ globals().update({name: _DECORATED[plain] for name, plain in PLAIN.items()})
 
 
 class _Given(Generic[R]):
-    """A method with some arguments already given."""
+    """A handle's ``Method`` with its first arguments bound, like ``functools.partial``."""
 
     def __init__(self, method: Method[..., R], *args: Any) -> None:
         self._method = method
@@ -43,7 +43,7 @@ class MultiLock(ContextManager):
     """Several locks used as one: ``with concoord.MultiLock([a, b]) as token:`` takes all of them at once.
 
     ``locks`` are handles of Locks and RLocks of one ensemble, or names. A name means the Lock of that name, which is
-    created if there is none; this asks the ensemble, and blocks.
+    created if it does not exist. Looking up a name is a blocking call to the ensemble.
 
     A MultiLock waits while anybody holds one of its locks, and others wait while it holds them. It takes no lock until
     all are free, so there is no deadlock, in whichever order processes name their locks. While it waits it blocks
@@ -87,7 +87,7 @@ class MultiLock(ContextManager):
 
     @property
     def release(self) -> _Given[None]:
-        """Like ``Lock.release``, with ``token``. If one is not held, release the rest and raise RuntimeError."""
+        """Like ``Lock.release``, with ``token``. If any lock is not held, release the rest and raise RuntimeError."""
         return _Given(self._first.release_all, self._others)
 
     @override
