@@ -1,4 +1,4 @@
-"""Resolve the address of an ensemble, "host:port" or a domain, to the addresses of its endpoints."""
+"""Resolve the address of an ensemble, "host:port" or a domain, to the endpoints where clients can join it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def numeric(host: str, port: int) -> list[str]:
 
 
 def resolve(part: str) -> list[Address]:
-    """Return the endpoints that one "host:port" or domain names. Raises OSError if a lookup fails for now."""
+    """Return the endpoint addresses for one "host:port" or domain. Raises OSError if a DNS lookup fails temporarily."""
     address = Address.parse(part, DEFAULT_PORT)
     if part.endswith(f":{address.port}") or part == "localhost" or _is_numeric(address.host):
         return [address]
@@ -40,7 +40,7 @@ def resolve(part: str) -> list[Address]:
 
 
 def _resolver(domain: str) -> Any:
-    """Return a resolver for the nameservers of this machine, or for that of ``CONCOORD_NAMESERVER``."""
+    """Return a DNS resolver that asks the server in ``CONCOORD_NAMESERVER``, or else this machine's nameservers."""
     try:
         resolver = importlib.import_module("dns.resolver")
     except ImportError as error:
@@ -60,7 +60,7 @@ def _resolver(domain: str) -> Any:
 
 
 def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
-    """Return the records of a name, which may be none. Raises OSError if no nameserver answers."""
+    """Return the DNS records of type ``kind`` for a name, possibly none. Raises OSError if no nameserver answers."""
     module = importlib.import_module("dns.resolver")
     try:
         return list(resolver.resolve(name, kind))

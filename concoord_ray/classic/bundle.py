@@ -2,10 +2,10 @@
 
 A bundle is a wheel with all of its dependencies, except Python and, on the ensemble's side, Ray. It can be unpacked
 into a directory on ``PYTHONPATH``, or be an entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the
-same name as identical, so the name has a digest of the contents.
+same name as identical, so the file name includes a hash of the contents.
 
 The user's own classes are included, with the modules that they import from the same directory, and with their proxies.
-If a class has no proxy yet, the bundle gets the one that ``concoord object`` would write.
+If a class has no proxy yet, the bundle gets the proxy that ``concoord object`` would write.
 """
 
 from __future__ import annotations

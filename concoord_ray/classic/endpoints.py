@@ -1,4 +1,4 @@
-"""The replicated list of the addresses where an ensemble serves tickets."""
+"""The replicated list of an ensemble's endpoints: the addresses where clients fetch a ``Ticket`` to join it."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ _CALL_TIMEOUT_S = 5.0
 
 
 class Served(NamedTuple):
-    """An address where tickets are served, and the object that they are for ("" for none).
+    """The address of an endpoint that serves ``Ticket``s, and the name of the object it stands for ("" for none).
 
-    With a ``domain`` it is the address of a nameserver for that domain.
+    If ``domain`` is set, the address is instead that of a nameserver for this domain.
     """
 
     host: str
@@ -43,7 +43,7 @@ class Served(NamedTuple):
 
 
 class _Leased(Primitive):
-    """The addresses that each session serves."""
+    """The addresses that each session has listed. They are removed when that session ends."""
 
     def __init__(self) -> None:
         self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
@@ -54,12 +54,12 @@ class _Leased(Primitive):
 
 
 class Endpoints:
-    """The replicated list of the addresses where an ensemble serves tickets, and of its nameservers.
+    """A replicated list of the addresses of an ensemble's endpoints, which serve ``Ticket``s, and of its nameservers.
 
     Members listen on ports that change with every restart; clients that come by name need the fixed addresses of the
-    terminals (``concoord replica -a HOST -p PORT``). Each terminal keeps its address listed by a ``Listing``. The list
-    is a replicated object in the ensemble itself. An address is removed when the session of its terminal ends: at once
-    if the process is seen to die, within ``session_ttl_s`` otherwise.
+    terminals, the processes that run ``concoord replica -a HOST -p PORT``. Each terminal keeps its address listed by a
+    ``Listing``. The list is a replicated object in the ensemble itself. An address is removed when the session of its
+    terminal ends: at once if the process is seen to die, within ``session_ttl_s`` otherwise.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class Endpoints:
 
     @readonly
     def listed(self) -> list[Served]:
-        """Return every address once, in order. If two sessions list the same one, the later session's entry is used."""
+        """Return all distinct addresses, sorted. If two sessions list an address, the later session wins."""
         latest = {address: each for served in self._leased.served.values() for address, each in served.items()}
         return [latest[address] for address in sorted(latest)]
 
@@ -92,16 +92,16 @@ class Endpoints:
 
 
 class Listing:
-    """Keeps one address listed until ``close``, or until this process ends.
+    """Keeps one address in the ensemble's ``Endpoints`` list until ``close`` is called or this process ends.
 
-    ``client`` returns this process's client of the ensemble, which may be another one after a recovery. A thread checks
-    every two seconds, so that the address is listed again after the session was lost.
+    ``client`` returns this process's client of the ensemble, which may be a different client after a recovery. A thread
+    checks every two seconds, so that the address is listed again after the session was lost.
     """
 
     def __init__(
         self, client: Callable[[], Client], host: str, port: int, object_name: str = "", domain: str = ""
     ) -> None:
-        """``host`` is an IP address that clients can dial. Raises ConfigurationError for any other."""
+        """List the address. Raises ConfigurationError unless ``host`` is an IP address that clients can dial."""
         try:
             is_dialable = not ipaddress.ip_address(host).is_unspecified
         except ValueError:
@@ -141,7 +141,7 @@ class Listing:
 
 
 def find_endpoints(client: Client) -> list[Served]:
-    """Return where the ensemble serves tickets now, and its nameservers. Linearizable.
+    """Return the current addresses of the ensemble's endpoints and nameservers. Linearizable.
 
     Raises ``ConcoordError`` if nobody answers in time.
     """
@@ -160,7 +160,7 @@ def _find(client: Client) -> ObjectInfo:
 
 
 def _create(client: Client) -> ObjectInfo:
-    """Return the list, after creating it if it does not exist."""
+    """Return the description of the ensemble's ``Endpoints`` object, creating that object if it does not exist."""
     try:
         return _find(client)
     except NoSuchObject:

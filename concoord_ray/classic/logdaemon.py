@@ -1,4 +1,4 @@
-"""``concoord logdaemon``: receive the logs of many members, print them, and keep them in a file that rotates."""
+"""``concoord logdaemon``: receive the log messages of many members, print them, and keep them in a rotating file."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Receive until Ctrl-C, or until nobody reads the output."""
+    """Receive and print log messages until Ctrl-C, or until standard output is closed."""
     ended: Future[None] = Future()
     handlers: list[logging.Handler] = [_Console(ended)]
     if options.file:

@@ -1,6 +1,6 @@
 """``concoord nameserver``: publish an ensemble's addresses by DNS, so that proxies need only a domain. Needs no Ray.
 
-For the domain ``locks.example`` these are::
+For the domain ``locks.example`` it publishes these records::
 
     _concoord._tcp.locks.example  SRV      the endpoints that serve tickets to proxies; see ``ticket``
     locks.example                 A, AAAA  the hosts of the endpoints
@@ -56,7 +56,8 @@ from concoord_ray.roles.directory import Directory
 
 logger = logging.getLogger(__name__)
 
-#: Timeouts for the ensemble of ``-b``: while nothing answers there, and while it starts.
+#: Timeouts for finding the ensemble at the address of ``-b``: while nothing answers there, and while the ensemble
+#: starts.
 _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _MASTER, _UPDATE, _ROUTE53 = 1, 2, 3
@@ -65,9 +66,9 @@ DNS_PORT = 53
 #: Cache lifetime of an answer, also a negative one.
 _TTL_S = 5
 _LOOK_S = 1.0
-#: Timeout of each search for another ensemble, when the known one does not answer.
+#: Timeout for connecting again when the ensemble does not answer. A recovery may have replaced it.
 _CONNECT_TIMEOUT_S = 5.0
-#: Interval of comparing another nameserver's records with the wanted ones, though nothing has changed.
+#: How often the records on another nameserver are checked and corrected, even if the ensemble has not changed.
 _COMPARE_EVERY_S = 300.0
 
 #: The largest datagram that no network fragments (DNS flag day 2020).
@@ -210,7 +211,7 @@ def _service(domain: dns.name.Name) -> dns.name.Name:
 def records_of(
     domain: dns.name.Name, directory: Directory, served: Iterable[Served], nameservers: Iterable[str] = ()
 ) -> Records:
-    """Return all records except the SOA. ``nameservers`` are addresses."""
+    """Return the domain's DNS records, except the SOA. ``nameservers`` are the IP addresses for the NS records."""
     records: dict[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset] = {}
 
     def add(name: dns.name.Name, kind: RdataType, text: str) -> None:
@@ -239,14 +240,14 @@ def records_of(
 
 
 class Publisher(Protocol):
-    """A destination for records: this process's nameserver, or another one."""
+    """A destination for DNS records: this process's own nameserver, or an external nameserver."""
 
     def publish(self, records: Records) -> None:
         """Replace the records of the domain. Raises ConcoordError if that fails for now."""
 
 
 class EnsembleWatch:
-    """Publishes the records of an ensemble, also across a recovery."""
+    """Keeps the DNS records of an ensemble up to date, even after a recovery has replaced the ensemble."""
 
     def __init__(
         self,
@@ -288,7 +289,7 @@ class EnsembleWatch:
                 fault = str(error)
 
     def close(self) -> None:
-        """Remove this process's nameserver from the NS records of the others."""
+        """Remove this process's nameserver from the NS records that the domain's other nameservers publish."""
         if self._listing is not None:
             self._listing.close()
 
@@ -299,7 +300,7 @@ class EnsembleWatch:
             self._published, self._published_at_s = records, now_s
 
     def _look(self) -> Records:
-        """Return the present records. Raises ConcoordError if no ensemble answers."""
+        """Query the ensemble, and return its current DNS records. Raises ConcoordError if it does not answer."""
         try:
             found = find_endpoints(self._connection.client)
         except ConcoordError:  # Another ensemble may have replaced it.
@@ -314,7 +315,7 @@ class EnsembleWatch:
         return records_of(self._domain, self._connection.client.directory, self._served, sorted(nameservers))
 
     def _dialable(self, host: str) -> str:
-        """Return the address; if it is a wildcard, the address of this machine by which the ensemble is reached."""
+        """Return ``host``, or for a wildcard such as 0.0.0.0, the local address that is used to reach the ensemble."""
         if not ipaddress.ip_address(host).is_unspecified:
             return host
         peer = self._connection.client.directory.members[0].address
@@ -370,7 +371,7 @@ class NameServer(Publisher):
             self._thread.join()
 
     def answer(self, request: bytes, peer: object, *, is_datagram: bool) -> bytes:
-        """Return the answer to a message, empty for none. Answers for streams begin with their length."""
+        """Return the answer to a DNS message, or ``b""`` to send nothing. An answer over TCP begins with its length."""
         try:
             query = dns.message.from_wire(request[:_MAX_QUERY_BYTES], keyring=False, continue_on_error=True)
             response = dns.message.make_response(query, our_payload=_MAX_DATAGRAM_BYTES)
@@ -449,7 +450,7 @@ class NameServer(Publisher):
 
 
 async def _receive(reader: asyncio.StreamReader) -> bytes:
-    """Return the next message of a stream."""
+    """Read one length-prefixed DNS message from a TCP connection."""
     return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
 
 
@@ -471,7 +472,7 @@ class _Datagrams(asyncio.DatagramProtocol):
 
 
 class _RemoteZone(Publisher, ABC):
-    """Records on another nameserver. Only our own are changed, and only where they differ."""
+    """Publishes DNS records to an external nameserver. Changes only this command's records, where they differ."""
 
     def __init__(self, domain: dns.name.Name, place: str) -> None:
         self._domain = domain
@@ -504,7 +505,7 @@ class _RemoteZone(Publisher, ABC):
 
     @abstractmethod
     def _write(self, changed: Records, gone: Records) -> None:
-        """Make all these changes, or raise ConcoordError."""
+        """Write the ``changed`` records and delete the ``gone`` records. Raises ConcoordError if that fails."""
 
 
 class Master(_RemoteZone):
@@ -576,7 +577,7 @@ class Route53(_RemoteZone):
     """A zone at Amazon Route 53, accessed with the credentials that AWS's own tools use."""
 
     def __init__(self, domain: dns.name.Name, zone: str | None = None) -> None:
-        """``zone`` is its id, needed only if several zones fit the domain."""
+        """``zone`` is the hosted zone's id, needed only if several zones fit the domain."""
         super().__init__(domain, "Route 53")
         try:
             boto3 = importlib.import_module("boto3")

@@ -1,10 +1,11 @@
-"""Proxies: the objects of an ensemble, for a process that knows one of its endpoints. That process needs no Ray.
+"""Proxies, which let a process without Ray call replicated objects, given only an address of the ensemble.
 
 ``concoord object`` writes a proxy class with the methods of a replicated class; ``Proxy`` is its base. A process has
 one ``ProxySession`` with each ensemble, however many proxies it has.
 
-The client learns the members' addresses by itself. It asks the endpoint again only when no replica can be reached, or
-when another ensemble has replaced the first. Proxies then go on with the new ensemble.
+The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``ticket``) again
+only when no replica can be reached, or when another ensemble has replaced the first. Proxies then go on with the new
+ensemble.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class ProxySession:
 
     @property
     def client(self) -> Client:
-        """The client; a new one after ``close``. If the ensemble is gone, calls by it raise NoSuchObject."""
+        """The session's client, reopened if it was closed. If the ensemble is gone, its calls raise NoSuchObject."""
         client = self._client
         if client.is_closed and not client.is_gone:
             with self._lock:
@@ -106,7 +107,7 @@ class ProxySession:
         return client
 
     def _is_current(self) -> bool:
-        """Ask the endpoints for the members' addresses. Return False if only other ensembles answer there.
+        """Refresh the members' addresses from the known endpoints. Return False if only other ensembles answer there.
 
         The client calls this while it finds no leader.
         """
@@ -135,8 +136,8 @@ def connect(where: str, *, token: str | Token | None = None, timeout_s: float | 
     """Return this process's connection to the ensemble at an address, opened if need be.
 
     ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
-    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost when that is over, Unauthorized for a wrong token,
-    and ConfigurationError for an invalid address.
+    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost after that time, Unauthorized for a wrong token, and
+    ConfigurationError for an invalid address.
     """
     token = known_token(token)
     return _connect(where, token, _until_s(timeout_s))[0]
@@ -190,13 +191,13 @@ class _ProxiedObject(NamedTuple):
     flags: Mapping[str, MethodFlag]
 
     def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return a call of a method, in the name of the caller."""
+        """Build the ``Call`` command for a method, with the current thread or task as its owner."""
         return self.command_of(client, current_owner(), method, args, kwargs)
 
     def command_of(
         self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call:
-        """Return a call of a method, in the name of this owner."""
+        """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
@@ -205,15 +206,15 @@ class _ProxiedObject(NamedTuple):
 class Proxy(ObjectManager, Reference):
     """A replicated object, for a process that knows an address of its ensemble. Thread-safe.
 
-    As an argument of a call it arrives as the object itself. It can be pickled, without its token: the process that
-    unpickles it connects by itself, with ``CONCOORD_TOKEN``.
+    A proxy that is passed as an argument reaches the method as the object itself. A proxy can be pickled, but its
+    security token is left out: the process that unpickles it connects by itself, using ``CONCOORD_TOKEN``.
     """
 
     #: The name of its object in the ensemble; if empty, the object that the endpoint's ticket names.
     _concoord_object = ""
 
     def __init__(self, where: str, *, token: str | Token | None = None, timeout: float | None = None) -> None:
-        """Connect; see ``connect``. ``timeout`` limits that, in seconds, and not the calls."""
+        """Connect to the ensemble, as ``connect`` does. ``timeout``, in seconds, limits only connecting, not calls."""
         super().__init__()
         token = known_token(token)
         self._concoord_endpoint = where, token, timeout
@@ -226,7 +227,7 @@ class Proxy(ObjectManager, Reference):
     if not TYPE_CHECKING:  # Hidden, so that type checkers refuse it too.
 
         def __setattr__(self, name: str, value: object) -> None:
-            """Refuse: it would change only this proxy, and not the object."""
+            """Raise AttributeError: an assignment would change only this proxy, not the replicated object."""
             if not name.startswith("_"):
                 raise AttributeError(
                     f"cannot set {name!r}: the state of a replicated object changes only by its methods"
@@ -268,7 +269,7 @@ class Proxy(ObjectManager, Reference):
         return self._concoord_ask(submit)
 
     def _concoord_ask(self, ask: Callable[[_ProxiedObject, Client], T]) -> T:
-        """Run ``ask`` on the object. If its ensemble is gone, look for the object at the same address, and retry."""
+        """Return ``ask(target, client)``. If the ensemble is gone, find the object at the same address, and retry."""
         while True:
             target = self._concoord_target
             client = target.connection.client
@@ -308,7 +309,7 @@ class Proxy(ObjectManager, Reference):
             return f"<{type(self).__name__} at {self._concoord_endpoint[0]}: {type(error).__name__}: {error}>"
 
     def _concoord_waits(self) -> Any:
-        """Return the object's ``wait``, as ``WaitFor`` needs it."""
+        """Return a function that calls the object's ``wait`` method with a ``timeout``, for use by ``WaitFor``."""
         return lambda *, timeout: self._concoord_call("wait", (), {"timeout": timeout})
 
     # Internal to the package.
@@ -328,7 +329,7 @@ class Proxy(ObjectManager, Reference):
 
 
 def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
-    """Unpickle a proxy. This process, or the one it was forked from, may know the token."""
+    """Unpickle a proxy. Reuse the security token for ``where`` if this process, or its fork parent, had one."""
     known = dict(each for connection in _connections.values() for each in connection.endpoints)
     return cls(where, token=known.get(where), timeout=timeout)
 
@@ -367,7 +368,7 @@ def calls(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def enters(method: Callable[P, T]) -> Callable[P, T]:
-    """Make ``__enter__`` or ``__iter__``: as ``calls``, but returns the proxy where the object returns itself."""
+    """Make a proxy's ``__enter__`` or ``__iter__``. Like ``calls``, but the proxy replaces a returned ``self``."""
 
     def enter(proxy: Proxy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = proxy._concoord_call(method.__name__, args, kwargs)
@@ -377,7 +378,7 @@ def enters(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def leaves(method: Callable[P, T]) -> Callable[P, T]:
-    """Make ``__exit__``. The object gets the error without its traceback, which cannot be sent."""
+    """Make a proxy's ``__exit__``. The object gets the exception without its traceback, which cannot be sent."""
 
     def leave(proxy: Proxy, args: tuple[Any, ...], _: dict[str, Any]) -> Any:
         error = args[1]

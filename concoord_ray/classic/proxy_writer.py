@@ -229,19 +229,20 @@ class Harm(NamedTuple):
 
 
 def find_harm(source: Path, folder: Path) -> list[Harm]:
-    """Check a module, its packages, and what it imports from its own directory or from ``folder``.
+    """Return the lines that could do harm in a module, in its parent packages, and in the local modules it imports.
 
     This is a lint for code from elsewhere, not a sandbox: deliberate attacks can get past it. It has two rules:
 
-    - A module may import only modules that reach neither out of the process nor into its internals, this package's
-      modules for replicated classes, and the modules beside it, which are checked too.
+    - A module may import only three kinds of modules: standard modules without access to the system or to the
+      interpreter's internals, this package's modules for replicated classes, and local modules (in its own directory or
+      in ``folder``), which are checked too.
     - Banned names, such as ``eval`` and ``__globals__``, are refused wherever they are written.
 
     It does not follow what a name stands for. So it misses ``queue.threading``: a harmful module that is reached as an
     attribute of a harmless one.
 
-    ``folder`` is the directory in which the module's full name begins. Raises OSError or SyntaxError if a file cannot
-    be read.
+    ``folder`` is the directory that contains the module's top-level package, or the module itself if it has no package.
+    Raises OSError or SyntaxError if a file cannot be read.
     """
     found: list[Harm] = []
     files = _run_by_import(folder, source.relative_to(folder).with_suffix("").parts)
@@ -263,7 +264,7 @@ class _HarmFinder(ast.NodeVisitor):
 
     def __init__(self, file: Path, folder: Path, tree: ast.Module) -> None:
         self.found: list[Harm] = []
-        #: Modules of the same author that this one imports.
+        #: The files of the local modules that this module imports.
         self.others: list[Path] = []
         self._file = file
         self._folder = folder
@@ -296,7 +297,7 @@ class _HarmFinder(ast.NodeVisitor):
                 self._judge_imported_name(node, node.module, each.name)
 
     def _judge_module(self, node: ast.AST, name: str, folder: Path, *, is_relative: bool = False) -> None:
-        """Check a module. The author's own is checked as source, even if it has the name of a harmless one."""
+        """Check an imported module. A local module is checked as source, even if it is named like a harmless module."""
         own = _run_by_import(folder, name.split("."))
         self.others += own
         if not own and (is_relative or not _is_harmless(name)):
@@ -316,7 +317,7 @@ class _HarmFinder(ast.NodeVisitor):
     # Names.
 
     def visit_Name(self, node: ast.Name) -> None:
-        """Check a variable, also one that is only passed on."""
+        """Report any use of a banned name, even if it is only passed as a value and not called."""
         if node.id in _BY_NAME:
             self._note(node, f"uses {node.id} without a literal attribute name")
         elif node.id in _BUILTINS:
@@ -451,7 +452,7 @@ class _Names:
         self._imported: dict[tuple[str, str], str] = {}
 
     def use(self, module: str, name: str) -> str:
-        """Return the local name for a name of a module, and import it."""
+        """Add ``from module import name`` to the proxy's imports, and return the name to use for it in the proxy."""
         if (module, name) not in self._imported:
             local = name
             while local in self._taken:
@@ -506,7 +507,7 @@ class _ProxyMethod:
         return "\n".join([f"@{self._names.use(_RUNTIME, decorator)}", header, textwrap.indent("\n".join(body), "    ")])
 
     def annotation(self, of: str) -> str:
-        """Return the annotation of a parameter, or of the result ("return"), in the names of the proxy's module."""
+        """Return the annotation in the proxy for the parameter ``of``, or for the result if ``of`` is "return"."""
         written = self._annotations.get(of, "")
         words = set(re.findall(r"\w+", written))
         if words and words <= _PLAIN_TYPES and re.fullmatch(r"[\w\[\]|,. ]+", written):
@@ -558,7 +559,7 @@ class _ProxyMethod:
         return written
 
 
-# Literals, formatted as formatters do.
+# Literals, written as ``ruff format`` and ``black`` would write them.
 
 
 def literal(value: Any) -> str | None:
@@ -585,7 +586,7 @@ def literal(value: Any) -> str | None:
 
 
 def _quoted(text: str) -> str:
-    """Return a literal with the quotes that formatters choose."""
+    """Return ``text`` as a string literal, with the quotes that ``ruff format`` and ``black`` would choose."""
     inside = repr(f'"{text}')[2:-1]  # repr uses single quotes for this text.
     if text.count('"') > text.count("'"):
         return f"'{inside}'"

@@ -69,7 +69,7 @@ class Stack(Generic[V]):
 
 @stored("Log")
 class Log(Generic[V]):
-    """A list of entries in the order in which they were added. It keeps all of them until ``write``."""
+    """A sample object: a list of values in the order in which they were appended. Only ``write`` removes values."""
 
     def __init__(self) -> None:
         self._entries: list[V] = []
@@ -81,21 +81,21 @@ class Log(Generic[V]):
         return " ".join(map(str, self._entries))
 
     def write(self, entry: V) -> None:
-        """Replace all entries by this one."""
+        """Replace the whole list with this one value."""
         self._entries = [entry]
 
     def append(self, entry: V) -> None:
-        """Add an entry."""
+        """Append a value to the list."""
         self._entries.append(entry)
 
     @readonly
     def read(self) -> str:
-        """Return all entries as one string, separated by spaces."""
+        """Return all values as one string, separated by spaces."""
         return str(self)
 
     @readonly
     def get_entries(self) -> list[V]:
-        """Return all entries."""
+        """Return all values, the oldest first."""
         return list(self._entries)
 
 
@@ -103,9 +103,9 @@ class Log(Generic[V]):
 class BinaryTree:
     """Items sorted by ``<``, found by binary search. Equal items may be in it several times.
 
-    Raises TypeError for an item that cannot be compared with the others. Deviation from ConCoord: there callers had to
-    pass the root, and the tree itself stayed empty; here the tree holds the items. They are in one sorted list, so the
-    tree is always balanced. Deeply nested nodes could neither be pickled nor searched.
+    Raises TypeError for an item that cannot be compared with the others. In ConCoord, callers had to pass the root, and
+    the tree itself stayed empty; this class holds the items itself. It keeps them in one sorted list, so the tree is
+    always balanced. Deeply nested nodes could neither be pickled nor searched.
     """
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class BinaryTree:
         return self._index(target) is not None
 
     def delete(self, target: Any) -> bool:
-        """Remove one such item. Return False if there is none."""
+        """Remove one item that equals ``target``. Return False if there is none."""
         index = self._index(target)
         if index is None:
             return False
@@ -177,8 +177,8 @@ class Job:
 class JobManager:
     """Jobs in the order in which they were scheduled: each a ``Job``, a dict, or any value that ``==`` can compare.
 
-    It does not run them. Methods raise ValueError for a job that is not scheduled. Deviation from ConCoord, whose
-    ``update`` always failed.
+    The manager does not run the jobs. Methods raise ValueError for a job that is not scheduled. Unlike in ConCoord,
+    where it always failed, ``update`` works.
     """
 
     def __init__(self) -> None:
@@ -199,7 +199,7 @@ class JobManager:
         self._jobs.remove(job)
 
     def update(self, job: Any, key: str, value: Any) -> None:
-        """Set a field of a scheduled job. Raises TypeError if it is neither a dict nor a dataclass with that field."""
+        """Set a field of a scheduled job. Raises TypeError unless the job is a dict, or a dataclass with that field."""
         index = self._jobs.index(job)
         found = self._jobs[index]
         self._jobs[index] = {**found, key: value} if isinstance(found, dict) else replace(found, **{key: value})
@@ -214,7 +214,7 @@ class JobManager:
 class Bank:
     """Accounts by number, each with a balance. Methods raise KeyError for an account that is not open.
 
-    Deviation from ConCoord: there ``debit`` succeeded only if the balance was too low.
+    This fixes a bug of ConCoord, whose ``debit`` succeeded only if the balance was too low.
     """
 
     def __init__(self) -> None:
@@ -274,7 +274,10 @@ def _checked_amount(amount: Amount) -> Amount:
 
 @stored("Membership")
 class Membership:
-    """Members that stay until they are removed. For members that leave when their process ends, use ``Pinger``."""
+    """A set of the application's own members, such as worker names. Each stays until it is removed.
+
+    For members that leave when their process ends, use ``Pinger``.
+    """
 
     def __init__(self) -> None:
         self._members: dict[Hashable, None] = {}
@@ -301,7 +304,7 @@ class Membership:
 
 @stored("Presence")
 class _Presence(Event):
-    """Members that last as long as the process or Ray task that added them. The event is set at each change."""
+    """A set of values, each of which lasts as long as the process or Ray task that added it. Changes wake waiters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -313,7 +316,7 @@ class _Presence(Event):
         self.clear()
 
     def add(self, member: Hashable) -> None:
-        """Add a member that lasts as long as the caller's process or Ray task, even if another one had added it."""
+        """Add a member for as long as the caller's process or Ray task lives. This replaces an earlier ``add``."""
         call, before = current(), self.members.get(member)
         self.members[member] = call.owner.scope
         call.effects.holds(call.owner.scope, self)
@@ -332,17 +335,17 @@ class _Presence(Event):
 
     @override
     def _release_scope(self, scope: Scope) -> None:
-        """Remove the members of the scope."""
+        """Remove the members that were added in ``scope``, which has ended."""
         self.members = {member: each for member, each in self.members.items() if each != scope}
         self.changed()
 
 
 @stored("Pinger")
 class Pinger:
-    """Live members: each is removed when the process or Ray task that added it ends.
+    """A set of live members, such as worker names. Each is removed when the process or Ray task that added it ends.
 
-    This happens at once if the end is noticed, else within ``session_ttl_s``. Deviation from ConCoord, which sent
-    messages to the members: here the ensemble notices, as for locks.
+    This happens at once if the end is noticed, else within ``session_ttl_s``. ConCoord's ``Pinger`` sent messages to
+    the members; this class relies on sessions instead, as locks do.
     """
 
     def __init__(self) -> None:
@@ -355,7 +358,7 @@ class Pinger:
         return " ".join(map(str, self._presence.members))
 
     def add(self, member: Hashable) -> None:
-        """Add a member for as long as the caller lives. Another process can take it over by adding it too."""
+        """Add a member for as long as the caller lives. If several processes add it, only the last one counts."""
         self._presence.add(member)
 
     def remove(self, member: Hashable) -> None:
@@ -402,11 +405,13 @@ class _MeshGroup(_Presence):
 
 @stored("MeshMembership")
 class MeshMembership:
-    """Groups whose members watch each other. Each change of a group begins its next epoch.
+    """Named sets ("groups") of application nodes that watch each other. Each has an epoch that counts its changes.
 
-    A member is removed when the process or Ray task that added it ends, as with ``Pinger``; or earlier, when processes
-    numbering at least half of the group's members have reported it as dead. Methods raise KeyError for an unknown
-    group. Deviation from ConCoord: there one process could report twice, and the removal failed.
+    The words group, member, node and epoch are ConCoord's here, and do not refer to the ensemble.
+
+    A member is removed when the process or Ray task that added it ends, as with ``Pinger``. It is removed earlier if
+    enough processes report it as dead: at least half as many as the group has members. Methods raise KeyError for an
+    unknown group. In ConCoord one process could report twice, and the removal failed; both are fixed.
     """
 
     def __init__(self) -> None:
@@ -452,9 +457,10 @@ class MeshMembership:
         return node in group.members, group.epoch
 
     def approve_join(self, gname: Hashable, node: Hashable, epochno: int) -> tuple[bool, int]:
-        """Add a member if the group is in epoch ``epochno``. Return whether it was, and the new epoch.
+        """Add ``node`` if the group is in epoch ``epochno``. Return whether it was added, and the current epoch.
 
-        The member stays for as long as the caller lives. Another process can take it over by adding it too.
+        The member stays for as long as the caller lives. If another process adds the same node, it stays as long as
+        that process lives.
         """
         group = self._groups[gname]
         if group.epoch != epochno:
@@ -491,7 +497,7 @@ class MeshMembership:
 
 @stored("NameserverCoord")
 class NameserverCoord:
-    """The nodes of subdomains, by type.
+    """A sample object from ConCoord: for each DNS subdomain, the sets of its nodes (any hashable values) by node type.
 
     ``domain`` is appended to subdomains that do not end in it; in ConCoord it was fixed. Names are compared as in DNS:
     in lower case, with or without a dot at the end.

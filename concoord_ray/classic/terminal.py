@@ -5,13 +5,13 @@ so proxies and other terminals can connect before the ensemble is ready, and wai
 
 Once the member is ready, the main thread only waits for a signal, so that Ctrl-C works whatever state Ray is in.
 
-Ray runs the members. A terminal only changes their number:
+A **terminal** is a process that runs one of these commands. Ray runs the members; a terminal only changes their number:
 
-- A terminal that joins takes over a member of its role that has no terminal: the ensemble's first member, or one whose
-  terminal was killed. If there is no such member, the terminal adds one on its own node.
+- A terminal that joins takes over a member of its role that has no terminal: the ensemble's first member, or a member
+  whose terminal was killed. If there is no such member, the terminal adds one on its own node.
 - A terminal that leaves removes a member, unless it is the only one of its role. The last terminal stops the ensemble.
 - A resize always removes the member with the highest index. If that is not the leaving terminal's member, the terminal
-  that loses its member takes over the member of the leaving one.
+  that loses its member takes over the leaving terminal's member.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ from concoord_ray.protocol.commands import Lookup, ObjectInfo
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 #: Ports to try if none is given.
 _PORTS = 50
-#: Timeouts for the ensemble of ``-b``. The first applies while nothing answers there, since its terminal may have been
-#: started just now. The second applies while that terminal starts Ray and the ensemble.
+#: Timeouts for finding the ensemble at the address of ``-b``. The first applies while nothing answers there, since its
+#: terminal may have been started just now. The second applies while that terminal starts Ray and the ensemble.
 _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _JOIN_TIMEOUT_S = 120.0
@@ -91,7 +91,8 @@ _RAY_PORT = 6379
 _GENERATE_TOKEN = "get-auth-token --generate"
 
 _LOOK_AGAIN_S = 0.05
-#: The prefixes of the lock names: for the lock of a member that has a terminal, and for the lock to join or leave.
+#: Prefixes of lock names. A terminal holds a "terminal" lock for its member, and the "turn" lock while it joins or
+#: leaves.
 _MEMBER, _TURN = "terminal", "turn"
 #: The smallest bundle of resources that Ray accepts for a placement group.
 _SMALLEST_BUNDLE = {"memory": 1.0}
@@ -162,7 +163,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(role: Role, options: argparse.Namespace) -> int:
-    """Found an ensemble or join one, show the member's log until Ctrl-C, and leave."""
+    """Start or join an ensemble, show the member's log messages until Ctrl-C, and then leave the ensemble."""
     if options.boot is None and role is Role.ACCEPTOR:
         raise ConfigurationError("Say which ensemble to join: -b HOST:PORT, as a 'concoord replica' prints it.")
     if options.boot is None and options.objectname is None:
@@ -235,7 +236,7 @@ def _load_replicated(name: str) -> Any:
 
 
 def _check_object(options: argparse.Namespace, found: Ticket) -> None:
-    """Raise ConfigurationError if the ensemble at ``-b`` has another object than ``-o`` wants."""
+    """Raise ConfigurationError if the ensemble at ``-b`` serves a different object from the one that ``-o`` names."""
     if options.objectname and found.object_name and options.objectname != found.object_name:
         raise ConfigurationError(
             f"The ensemble at {options.boot} has {found.object_name}, not {options.objectname}. To start a new "
@@ -244,7 +245,7 @@ def _check_object(options: argparse.Namespace, found: Ticket) -> None:
 
 
 def _check_storage(options: argparse.Namespace, name: str, config: Config) -> None:
-    """Raise ConfigurationError if the ensemble keeps its data elsewhere than ``-w`` wants."""
+    """Raise ConfigurationError if ``-w`` names a directory that is not the running ensemble's ``storage``."""
     storage = config.storage
     if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
@@ -257,7 +258,7 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
 
 
 def _start_ensemble(options: argparse.Namespace) -> Plan:
-    """Start the ensemble that is named after the object, or find it: it outlives terminals that were killed."""
+    """Start the ensemble that is named after the object, or attach to it if it has outlived its killed terminals."""
     name = options.objectname
     if (running := records.find_plan(name)) is not None:
         _check_storage(options, name, running.config)
@@ -321,7 +322,7 @@ def _leave(terminal: Terminal) -> None:
 
 
 class _Tickets:
-    """The endpoint of this terminal. It serves tickets once the ensemble is ready."""
+    """This command's ``Endpoint``. Once the ensemble is ready, it serves the ``Ticket``s that clients connect with."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._offered: tuple[Attachment, ObjectInfo | None] | None = None
@@ -344,7 +345,7 @@ class _Tickets:
         self._endpoint.close()
 
     def offer(self, name: str, object_name: str) -> None:
-        """Serve tickets for the ensemble and the object that have these names now."""
+        """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""
         attachment, info = attachment_to(name), None
         if object_name:
             with contextlib.suppress(NoSuchObject):  # The object was deleted, and may be created again.
@@ -353,7 +354,7 @@ class _Tickets:
         self._offered = attachment, info
 
     def renew(self) -> None:
-        """Look both names up again: the ensemble may have been recovered, the object replaced."""
+        """Look up the ensemble and the object again, since a recovery or a deletion may have replaced either."""
         if self._offered is not None:
             self.offer(self._offered[0].plan.name, self.object_name)
 
@@ -372,9 +373,10 @@ class _Tickets:
 
 @contextlib.contextmanager
 def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Callable[[], None]]:
-    """Have the member send its log here and to ``-l``, before any call is served.
+    """Ask the member to send its log messages to this process, which prints them, and to the address of ``-l``.
 
-    Yield a function that repeats the request, which a restarted member needs.
+    This happens before any call is served. Yield a function that repeats the request, for use after the member
+    restarts.
     """
     formatter = logging.Formatter(_LOG_FORMAT)
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
@@ -396,7 +398,7 @@ def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Calla
 
 @contextlib.contextmanager
 def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], ending: _Ending) -> Iterator[None]:
-    """Keep this terminal's address listed, and follow restarts of the member, recoveries and resizes."""
+    """Keep this command's address in ``Endpoints``, and follow restarts of the member, recoveries and resizes."""
     name = terminal.plan.name
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     is_over = threading.Event()
@@ -441,7 +443,8 @@ def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], 
 class _Ending:
     """Waits for Ctrl-C, SIGTERM, the end of the terminal (SIGHUP), or another reason to leave.
 
-    Before and after that wait, a signal raises KeyboardInterrupt, unless it only repeats the last one.
+    Before and after that wait, a signal raises KeyboardInterrupt, unless it comes within ``_REPEATED_S`` of the
+    previous signal.
     """
 
     def __init__(self) -> None:
@@ -451,17 +454,17 @@ class _Ending:
         self.catch()
 
     def catch(self) -> None:
-        """Handle the signals, except those that are ignored, as with ``nohup``."""
+        """Install handlers for SIGINT, SIGTERM and SIGHUP. Ignored signals, as under ``nohup``, stay ignored."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._hear)
 
     def end(self, reason: str = "") -> None:
-        """End the wait."""
+        """Make ``wait`` return ``reason``."""
         self._reasons.put(reason)
 
     def wait(self) -> str:
-        """Return the reason to leave, which is empty for a signal."""
+        """Block until a signal arrives or ``end`` is called. Return the reason given to ``end``, or "" for a signal."""
         self._is_waiting = True
         reason = self._reasons.get()
         self._is_waiting = False
@@ -513,36 +516,36 @@ class LeaveOutcome(enum.Enum):
 
 
 class Terminal:
-    """This process's claim on one member of an ensemble. Thread-safe.
+    """The claim of one ``concoord replica`` or ``concoord acceptor`` process, a terminal, on a member. Thread-safe.
 
     Terminals join and leave one at a time. A terminal that leaves gives up its member before it waits for its turn. So
     if several leave together, the last one finds no other terminal, and stops the ensemble.
 
-    Placement groups serve as locks: one for each member with a terminal, and one for the turn. Ray lets only one group
-    have a name, and removes a group when the process that made it has ended in any way. Names are unique within a Ray
-    namespace, so every terminal must use ``records.NAMESPACE``.
+    Placement groups serve as locks: one for each member with a terminal, and one for the turn. Ray lets only one
+    placement group have a given name, and removes a placement group when the process that made it has ended in any way.
+    Names are unique within a Ray namespace, so every terminal must use ``records.NAMESPACE``.
     """
 
     def __init__(self, plan: Plan, role: Role) -> None:
         """``role`` is ACCEPTOR or REPLICA."""
         self.plan = plan
         self.role = role
-        #: The position of its member, None before ``join`` and after ``leave``.
+        #: The ``position_of`` this terminal's member (2 for index 2 or 102). None before ``join`` and after ``leave``.
         self.index: int | None = None
         self._group: PlacementGroup | None = None
         self._lock = threading.Lock()
 
     @property
     def count(self) -> int:
-        """The number of members of its role."""
+        """The number of members in the ensemble that have this terminal's role."""
         size = records.find_layout(self.plan).size
         return size.replicas if self.role is Role.REPLICA else size.acceptors
 
     def join(self, timeout_s: float, *, may_add: bool = True) -> bool:
-        """Take over a member without a terminal, or add one. Return False if there is none and ``may_add`` is False.
+        """Claim a member that no terminal has claimed, or else add a member. Return False if ``may_add`` forbids that.
 
-        Raises ConfigurationError if Ray cannot place a new member, and CallTimeout if it takes too long. After these,
-        and after an interrupt, the ensemble gets its old size back.
+        Raises ConfigurationError if Ray cannot place a new member, and CallTimeout if it takes too long. After these
+        errors, and after an interrupt, the ensemble gets its old size back.
         """
         with self._lock:
             return self._join(time.monotonic() + timeout_s, may_add)
@@ -628,7 +631,7 @@ class Terminal:
 
 @contextlib.contextmanager
 def _turn(plan: Plan, until_s: float) -> Iterator[None]:
-    """Hold the lock for joining and leaving."""
+    """Hold the lock that lets only one ``Terminal`` at a time join or leave the ensemble."""
     while (group := _acquire(plan, _TURN)) is None:
         if time.monotonic() > until_s:
             raise CallTimeout(
@@ -662,7 +665,7 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
 
 
 def connect_or_start(address: str) -> None:
-    """Connect as ``connect`` does. Without an address or a cluster here, start one that outlives the command."""
+    """Connect to Ray. If no address is given and this machine has no cluster, start one that outlives the command."""
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
         with (Path(tempfile.gettempdir()) / f"concoord-{os.getuid()}.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
@@ -699,7 +702,7 @@ def _run_ray(*arguments: str) -> tuple[int, str]:
     if command is None:
         raise ConfigurationError(f"There is no 'ray' beside {sys.executable}, nor on PATH. Start Ray by hand.")
     with tempfile.TemporaryFile("w+") as output:  # Not a pipe, which background processes would keep open.
-        # A session of its own protects it from Ctrl-C and from the end of the terminal.
+        # A separate POSIX session protects Ray from Ctrl-C and from the end of the terminal.
         done = subprocess.run(
             [command, *arguments],
             stdin=subprocess.DEVNULL,

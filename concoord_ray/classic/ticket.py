@@ -3,10 +3,10 @@
 An endpoint has an address that is known beforehand: a terminal that runs a member serves tickets at the address of its
 ``-a`` and ``-p``. An endpoint carries no calls: with a ticket a process talks to the leader itself.
 
-**With a token** both sides prove that they know it by the handshake of members (``net.handshake``); it is never sent.
-The ticket contains the ensemble's secret. It is encrypted (XChaCha20-Poly1305) with a key derived from the token. An
-eavesdropper can test guesses at the token offline, so it must be long and random. Anybody who has it can run code in
-the members, since they unpickle arguments.
+**With a token** both sides prove that they know it by the same handshake that members use (``net.handshake``); the
+token is never sent. The ticket contains the ensemble's secret, so it is encrypted (XChaCha20-Poly1305) with a key
+derived from the token. An eavesdropper can test guesses at the token offline, so the token must be long and random.
+Anybody who has the token can run code in the members, since they unpickle arguments.
 
 **Without a token** every process that reaches the endpoint is served. So both sides then allow loopback addresses only.
 """
@@ -74,7 +74,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Ticket(msgspec.Struct, frozen=True):
-    """All that a client needs, including the ensemble's secret."""
+    """Everything that a process needs to become a client of an ensemble, including the ensemble's secret."""
 
     #: The configuration of a client.
     boot: Boot
@@ -89,7 +89,7 @@ class Ticket(msgspec.Struct, frozen=True):
 
 
 class _Ask(msgspec.Struct, frozen=True, array_like=True):
-    """Client to endpoint, after the handshake."""
+    """A client's request for a ``Ticket``, sent to the endpoint after the handshake."""
 
     nonce: Nonce
 
@@ -122,7 +122,7 @@ _decode_answer = msgspec.msgpack.Decoder(_TicketReply).decode
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A security token, as the key derived from it. It is not shown, not even with the variables of a traceback."""
+    """The key derived from a security token. Its repr hides the key, so that no traceback can show it."""
 
     key: bytes = field(repr=False)
 
@@ -146,7 +146,7 @@ def _text(what: str, value: Any) -> str:
 
 @functools.lru_cache(maxsize=16)
 def _key(token: str, rounds: int) -> bytes:
-    """Derive the secret of the handshake. Slow on purpose."""
+    """Derive the handshake's secret from a security token. This is slow on purpose, to make guessing expensive."""
     return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", rounds)
 
 
@@ -169,7 +169,7 @@ def _identity() -> PeerIdentity:
 
 
 class Endpoint(Handler):
-    """Serves tickets on a thread of its own, so that clients cannot hold up the rest of the process."""
+    """Serves ``Ticket``s at an address. It has its own thread, so clients cannot hold up the rest of the process."""
 
     def __init__(
         self, host: str, port: int, make_ticket: Callable[[], Ticket], *, token: str | Token | None = None
@@ -262,7 +262,7 @@ def fetch_ticket(
     timeout_s: float = DEFAULT_TIMEOUT_S,
     starting_timeout_s: float = 0.0,
 ) -> Ticket:
-    """Get a ticket from the first endpoint that has one.
+    """Fetch a ``Ticket``, which a client needs to connect, from the first address in ``where`` that serves one.
 
     ``where`` is "host:port", or several of them separated by commas, or a domain. The SRV records of
     ``_concoord._tcp.<domain>`` name its endpoints; without any, its address (A, AAAA) is used with port 14000.
@@ -308,7 +308,7 @@ def fetch_ticket(
 
 
 def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
-    """Try one address once."""
+    """Make one attempt to fetch a ``Ticket`` from the endpoint at ``address``."""
     if token is None and not all(is_loopback(each) for each in numeric(*address)):
         raise ConfigurationError(
             f"{address} is not dialed without a token, since whoever answers there could run code here: set "

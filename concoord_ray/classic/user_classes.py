@@ -50,14 +50,14 @@ class ClassLocation(NamedTuple):
 
     @property
     def folder(self) -> Path:
-        """The directory for files about the class: that of the user's own source, else the current one."""
+        """The directory for the class's proxy: next to the user's source file, or else the current directory."""
         return _here() if self.top is None or self.source is None else self.source.parent
 
     @property
     def proxy_module(self) -> str:
         """The name of the proxy's module, in the same package as the user's own source.
 
-        If ``<module>proxy`` is the proxy of another class of the module, it is ``<module><class>proxy``.
+        The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
         module, first = self.module.rpartition(".")[2] if self.top is None else self.module, ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Any other error shows when it is written.
@@ -73,7 +73,7 @@ class ClassLocation(NamedTuple):
 
     @property
     def root(self) -> Path:
-        """The directory in which the imports of the module's own package begin."""
+        """The directory that contains the user's top-level package or module, as it would appear on ``sys.path``."""
         if self.source is None:
             return _here()
         if self.top is None:
@@ -145,7 +145,7 @@ def load_function(name: str) -> Any:
 
 
 def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
-    """Import a module, and return it with what it has under the name, or None."""
+    """Import the module of ``place``. Return it with its attribute ``place.class_name``, which is None if missing."""
     real = _shipped_module(place.module, place.class_name) if place.top is None else None
     try:
         module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
@@ -177,7 +177,7 @@ def _source(spec: ModuleSpec) -> Path | None:
 
 
 def _import(name: str, top: ModuleSpec) -> ModuleType:
-    """Import a user's own module. Never replace a loaded module of the same name, nor one of the standard library."""
+    """Import a user's own module, without replacing a loaded or standard-library module of the same name."""
     folder = str(Path(top.origin or next(iter(top.submodule_search_locations or ()))).parent)
     if top.submodule_search_locations is not None and top.origin is not None:
         folder = str(Path(folder).parent)
@@ -220,7 +220,10 @@ def _where_and_what(error: BaseException, place: ClassLocation) -> str:
 
 
 def _shipped_module(module: str, class_name: str) -> str | None:
-    """Return the module of a shipped class by its name here, in ConCoord, or without a package; None if not found."""
+    """Return the real module of one of this package's classes, or None if the names do not refer to such a class.
+
+    ``module`` may be this package's name for the module, ConCoord's name, or a bare name such as ``semaphore``.
+    """
     package = next((each for each in (objects, samples) if class_name in each.__all__), None)
     if package is None:
         return None
