@@ -5,14 +5,14 @@ docstrings cite the rules below by number ("Rule P4"). The rules of the replicat
 
 Consensus:
 
-- P1. A ballot is (round, replica index, incarnation), and a replica draws a new random incarnation at each start. So
-  one that forgot which rounds it used can never issue an old ballot with other values.
-- P2. An acceptor never takes back a promise, and answers only after its storage has taken what the answer says. After a
-  failed write it stops: a second fsync may succeed although the data are lost.
+- P1. A ballot is (round, replica index, incarnation), and a replica draws a new random incarnation at each start. So a
+  replica that forgot which rounds it used can never issue an old ballot with other values.
+- P2. An acceptor never takes back a promise, and answers only after the promise or vote in its answer is stored. After
+  a failed write it stops: a second fsync may succeed although the data are lost.
 - P3. An acceptor that lost its data comes back with a new incarnation, and votes only in views that name it, because
   Paxos relies on what the members of a majority remember.
-- P4. For each slot a new leader proposes the value of the highest ballot that a majority shows, because that value may
-  be chosen already (P2c of *Paxos Made Simple*, Lamport, 2001). In one ballot a slot gets one value.
+- P4. For each slot a new leader proposes the value of the highest ballot that a majority reports in phase 1, because
+  that value may be chosen already (P2c of *Paxos Made Simple*, Lamport, 2001). In one ballot a slot gets one value.
 
 Views:
 
@@ -22,8 +22,8 @@ Views:
   stop-sign can decide there. Clients send those commands again, and Rule R2 keeps them from executing twice.
 - P7. Ballots and votes count only in their own epoch. Acceptors serve an epoch that has ended until they drop its log,
   so that a replica that lags finds the stop-sign; after that they answer with the newest view.
-- P8. A leader replaces a silent acceptor only by one that answers, and changes the acceptors only if a majority of the
-  new ones has just answered. Otherwise the ensemble could move to members that cannot decide anything.
+- P8. A leader replaces a silent acceptor only by an acceptor that answers, and changes the acceptors only if a majority
+  of the new acceptors has just answered. Otherwise the ensemble could move to members that cannot decide anything.
 - P9. The leader of a new epoch proposes nothing until the other replicas have entered it, or an election timeout has
   passed. If the only replica that knew of the epoch were lost, nobody would look for what it acknowledged there.
 

@@ -4,16 +4,17 @@ Invariants:
 
 - ``promised`` only grows within an epoch (Rule P2);
 - a value is accepted only in the promised ballot or a higher one, and replaced only by that of a higher ballot;
-- an answer leaves only after what it says is durable (``outputs.persist`` before ``outputs.send``);
-- an epoch that was dropped is never joined again, and each page of a p1b says below which slot it shows nothing.
+- an answer is sent only after the promise or vote in it is durable (``outputs.persist`` before ``outputs.send``);
+- an epoch that was dropped is never joined again, and every p1b states the slot below which accepted values were
+  dropped.
 
 Deviations from the paper:
 
 - state is kept **per epoch**, and only if its view names this incarnation (Rule P3). An epoch that has ended is still
   served until it is dropped: a replica that lags finds its stop-sign there like any other value (Rule P7);
-- p1b is paged, so that a long log does not exceed the frame limit. Pages fit together, since nothing can be accepted
-  below the promised ballot between two of them;
-- p1b shows only the highest ballot of each slot, since no lower one can be adopted.
+- a long answer to p1a is split into several p1b messages, called pages, so that none exceeds the frame limit. The pages
+  are consistent with each other, since nothing can be accepted below the promised ballot in the meantime;
+- for each slot, p1b reports only the value with the highest ballot, since a leader would never adopt a lower one.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class _EpochState:
     highest_slot: int = -1
 
     def drop_below(self, below: int) -> None:
-        """Forget what was accepted for slots below this one."""
+        """Forget the accepted values of all slots before ``below``."""
         for slot in range(self.lowest_slot, min(below, self.highest_slot + 1)):
             self.accepted.pop(slot, None)
         self.lowest_slot = max(self.lowest_slot, below)
@@ -82,10 +83,10 @@ class Acceptor:
         return self._newest
 
     def join(self, view: View) -> bool:
-        """Take part in ``view``, and return whether this acceptor does.
+        """Join ``view`` if possible, and return whether this acceptor is now part of it.
 
-        It refuses a view that does not name this incarnation, and one that differs from the known view of the same
-        epoch.
+        The acceptor refuses a view that does not name its incarnation, or that differs from the view it already knows
+        for the same epoch.
         """
         state = self._epochs.get(view.epoch)
         if state is not None:
@@ -109,7 +110,7 @@ class Acceptor:
                 self._truncate(record)
 
     def receive(self, source: Member, message: AcceptorRequest) -> None:
-        """Step with one message from a replica."""
+        """Handle one message from a replica."""
         if type(message) is P2a:
             self._receive_p2a(source, message)
         elif type(message) is Ping:
@@ -134,7 +135,7 @@ class Acceptor:
     def _receive_p2a(self, source: Member, message: P2a) -> None:
         epoch, ballot, slot = message.epoch, message.ballot, message.slot
         state = self._epochs.get(epoch)
-        if state is None:  # Dropped, or not joined: only a p1a carries the view. The leader repeats it until we answer.
+        if state is None:  # The epoch is dropped or not joined yet. The leader repeats its p1a, which lets us join.
             self._refuse_if_dropped(source, epoch)
             return
         # Every replica has applied a truncated slot. A repeated p2a is written once, and answered each time.
@@ -160,7 +161,7 @@ class Acceptor:
         )
 
     def _first_of_slot(self, below: int) -> int:
-        """Return the epoch of a slot, as far as this acceptor knows. Every replica has left the epochs before it."""
+        """Return the newest known epoch that starts at or before slot ``below``. No replica needs earlier epochs."""
         return max((e for e, state in self._epochs.items() if state.view.first_slot <= below), default=0)
 
     def _truncate(self, truncated: Truncated) -> None:
@@ -172,7 +173,7 @@ class Acceptor:
             state.drop_below(truncated.below)
 
     def _refuse_if_dropped(self, source: Member, epoch: int) -> bool:
-        """Return whether the epoch is dropped, and if so answer its sender with the newest view (Rule P7)."""
+        """Return whether the epoch is dropped, and if so send ``source`` a reply with the newest view (Rule P7)."""
         if epoch >= self._first_epoch or self._newest is None:
             return False
         self._reply(source, NewerView(self._newest))

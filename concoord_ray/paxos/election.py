@@ -1,18 +1,19 @@
-"""Leader election: suspicion, candidacy and giving up (Rules P10 to P12).
+"""Leader election: when a replica suspects the leader, becomes a candidate, or gives up (Rules P10 to P12).
 
 After *Paxos Made Moderately Complex*, section 4.1, and Raft's pre-vote. Safety never depends on this file, since
 ballots tell apart two replicas that both believe that they lead.
 
-- A follower suspects its leader when it has been silent for a randomised election timeout, or when its connection was
-  closed. In the second case the followers become candidates one after another, beginning with the next index.
-- A candidate that only misses heartbeats waits for other replicas to say that they hear the leader. Otherwise two
-  replicas with a broken link between them would depose each other forever.
+- A follower suspects its leader when the leader has been silent for a randomised election timeout, or when the
+  connection to the leader closes. In the second case the followers become candidates one after another, beginning with
+  the next index.
+- A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
+  the leader. Otherwise two replicas with a broken link between them would depose each other forever.
 - A replica that has just started, and finds that somebody has led before, waits for an election timeout first: its
   start must not depose a working leader, least of all with an empty log.
-- A follower takes over from a leader that it hears, if clients keep telling it that they do not. Followers forward no
-  calls, so these clients would otherwise get no service.
-- Phase 1 may take long if the acceptors have much to show. Once a majority has promised its ballot a scout sends
-  heartbeats, since nobody else can decide anything.
+- If clients keep reporting that they cannot reach the leader, a follower takes over, even though it hears that leader
+  itself. Followers forward no calls, so these clients would otherwise get no service.
+- Phase 1 may take long if the acceptors have many values to report. So a scout starts to send heartbeats as soon as a
+  majority has promised its ballot, since no other replica can decide anything from then on.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ class PingRound(msgspec.Struct, gc=False):
 
 
 class QuorumCheck:
-    """One replica's round of pings, if one is in flight: as a candidate, as the leader, or to confirm reads."""
+    """Pings the acceptors in rounds, to check that a majority is reachable and to learn their promised ballots.
+
+    Candidates and leaders use it, and the leader also confirms reads with it. At most one round is in flight.
+    """
 
     def __init__(self, outputs: Outputs, truncation: Truncation, config: Config) -> None:
         self.round: PingRound | None = None
@@ -61,10 +65,10 @@ class QuorumCheck:
         self._next_s = 0.0
 
     def begin(self, view: View, now_s: float, thrift: Thrift | None = None) -> PingRound:
-        """Begin a round. Answers to earlier ones do not count any more.
+        """Begin a round of pings. Answers to earlier rounds no longer count.
 
-        It asks every acceptor once a heartbeat, to learn who lives and who answers soonest. The rounds between follow
-        ``thrift``, if it is given.
+        Once per heartbeat interval a round goes to all acceptors, to learn which are alive and which answer fastest.
+        Other rounds go first to the acceptors in ``thrift.asked`` only, if ``thrift`` is given.
         """
         if now_s >= self._next_s:
             self._next_s = now_s + self._config.heartbeat_interval_s
@@ -77,11 +81,11 @@ class QuorumCheck:
         return self.round
 
     def answered(self, nonce: int) -> PingRound | None:
-        """Return the round that an answer belongs to, None if it is over."""
+        """Return the current round of pings if it has this ``nonce``, and None otherwise."""
         return self.round if self.round is not None and self.round.nonce == nonce else None
 
     def ask_spared(self) -> None:
-        """Ask the acceptors that the round has spared."""
+        """Ping the acceptors that the current round has left out so far."""
         if self.round is not None and self.round.spared:
             spared, self.round.spared = self.round.spared, ()
             self._send(spared, self.round.view, self.round.nonce)
@@ -96,14 +100,14 @@ class QuorumCheck:
             self._send(acceptors, view, _NO_ROUND)
 
     def resend_to(self, acceptor: Member) -> None:
-        """Repeat the question to one acceptor, after its connection was made again."""
+        """Ping an acceptor again after reconnecting to it, unless it has answered the current round."""
         if self.round is not None and acceptor not in self.round.promised:
             self._send((acceptor,), self.round.view, self.round.nonce)
 
     def tick(self, leader: Leader, now_s: float) -> None:
-        """If this replica leads or scouts, begin a round each heartbeat. Repeat unanswered questions.
+        """Repeat unanswered pings. If this replica leads or scouts, begin a new round every heartbeat interval.
 
-        An acceptor that had not promised the ballot yet is asked again too.
+        A leader or scout also pings those acceptors again that answered with a ballot other than its own.
         """
         current = self.round
         holds_ballot = leader.is_leading or leader.is_scouting
@@ -124,7 +128,7 @@ class QuorumCheck:
         self._outputs.send.append(Send(to, Ping(view.epoch, nonce, self._truncation.below)))
 
 
-#: A leader was heard from lately if it was within so many heartbeats.
+#: ``heard_lately`` is true for this many heartbeat intervals after a heartbeat from the leader.
 _LATELY_STEPS = 3
 
 
@@ -138,7 +142,7 @@ class Standing(Enum):
 
 
 class _Probe(NamedTuple):
-    """A client's report that it hears no leader, and this replica's leader and end of the log at that time."""
+    """A client's report that it hears no leader: its time, and the leader's ballot and the end of the log then."""
 
     at_s: float
     ballot: Ballot
@@ -146,13 +150,13 @@ class _Probe(NamedTuple):
 
 
 class LeaderElection:
-    """Tracks the leader, and makes this replica a candidate. ``Replica`` sends the messages for that."""
+    """Tracks the leader, and decides when this replica becomes a candidate. ``Replica`` sends the messages."""
 
     def __init__(self, me: Member, config: Config, *, rng: random.Random, now_s: float) -> None:
         self.standing = Standing.FOLLOWER
         #: The highest ballot whose leader this replica has heard of.
         self.leader_ballot = BOTTOM
-        #: The leader that this replica follows, None if it suspects it or knows none.
+        #: The leader that this replica follows, or None if the leader is unknown or suspected.
         self.leader: Member | None = None
         #: The highest round seen anywhere; the next ballot goes above it.
         self.highest_round = -1
@@ -171,19 +175,27 @@ class LeaderElection:
         self._rng = rng
 
     def wait(self, now_s: float) -> None:
-        """Wait for an election timeout before the next candidacy, so that somebody else can lead."""
+        """Postpone this replica's next candidacy by a randomised election timeout, so that another replica can lead."""
         self._is_in_line = False
         self.deadline_s = now_s + self._timeout_s * (1 + self._rng.random())
 
     def schedule_candidacy(self, now_s: float, replicas: int, behind: int) -> None:
-        """Become a candidate soon, in order of position, beginning with the one after ``behind``."""
+        """Schedule this replica's candidacy, staggered so that the replicas try one after another.
+
+        The replicas take turns in the order of ``position_of(index)``, starting after ``behind`` and wrapping around at
+        ``replicas``.
+        """
         self.leader = None
         self._is_in_line = True
         places = (position_of(self._me.index) - behind - 1) % replicas
         self.deadline_s = now_s + places * self._line_step_s * (1 + self._rng.random())
 
     def become_candidate(self, now_s: float) -> None:
-        """Become a candidate. If the leader is only silent, others get a heartbeat's time to say that they hear it."""
+        """Become a candidate.
+
+        If the only reason is the leader's silence, delay phase 1 by a heartbeat interval, so that other replicas can
+        report that they still hear the leader.
+        """
         self.leader = None
         self.standing = Standing.CANDIDATE
         self.scout_at_s = now_s if self._is_in_line else now_s + self._line_step_s
@@ -195,7 +207,7 @@ class LeaderElection:
         self.wait(now_s)
 
     def follow(self, leader: Member | None, ballot: Ballot, now_s: float) -> None:
-        """Follow a leader, or none after a higher ballot was seen."""
+        """Become a follower of ``leader``, which is None if no leader is known, as after seeing a higher ballot."""
         self.standing = Standing.FOLLOWER
         self.leader = leader
         self.saw(ballot)
@@ -207,7 +219,7 @@ class LeaderElection:
         return now_s - self.heard_at_s <= _LATELY_STEPS * self._line_step_s
 
     def probed(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
-        """Note that a client hears no leader, and return whether to take over.
+        """Record a probe, a client's report that it hears no leader. Return whether this replica should try to lead.
 
         One probe is not enough, since the leader may be new. This replica must also have executed the slots that it
         knew at the first probe. Otherwise it would be a worse leader for all other clients.
@@ -226,8 +238,8 @@ class LeaderElection:
     def may_scout(self, promised: Collection[Ballot], quorum: int, now_s: float) -> bool:
         """Return whether this candidate raises its ballot now, given the ballots that acceptors have promised.
 
-        A replica that has just started steps back once if there has been a leader. That leader may still be working,
-        and not have reached this replica yet.
+        A replica that has just started gives up its first candidacy if the acceptors have promised some earlier leader.
+        That leader may still be working, and may not have reached this replica yet.
         """
         if (
             self.is_barred

@@ -2,9 +2,9 @@
 
 Invariants:
 
-- phase 2 starts only after a majority of **distinct** acceptors has promised this ballot, and has shown everything that
-  it accepted from the scout's first slot on (all pages);
-- the value proposed again for a slot is that of the **highest** ballot shown (Rule P4);
+- phase 2 starts only after a majority of **distinct** acceptors has promised this ballot, and has reported everything
+  that it accepted from the scout's first slot on (which may take several p1b messages);
+- the value proposed again for a slot is that of the **highest** ballot reported (Rule P4);
 - in one ballot a slot gets one value: retransmission repeats it, and nothing replaces it;
 - a slot is decided when a majority of distinct acceptors of the view has accepted it in this ballot. Repeated answers,
   and those to another ballot, do not count.
@@ -13,8 +13,10 @@ Deviations from the paper:
 
 - gaps below the highest adopted slot are filled with empty batches at once, so that adopted values can execute;
 - slots that the learner knows as decided are not proposed again;
-- phase 1 keeps asking acceptors that have not answered, as long as the ballot leads, since only a p1a lets them join;
-- phase 2 first asks a bare majority, those acceptors that answer soonest, and the others only if one of these is late.
+- even after phase 1, the leader repeats p1a to acceptors that have not answered, since an acceptor joins a view only by
+  a p1a;
+- phase 2 first asks a bare majority, those acceptors that answer soonest, and the remaining acceptors only if an answer
+  is late.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from concoord_ray.paxos.messages import (
     is_stop_sign,
 )
 
-#: An acceptor that has not answered for this long is late.
+#: If a majority has not answered within this time, the acceptors that were left out at first are asked too.
 LATE_S = 0.02
 
 
@@ -60,20 +62,24 @@ class _Commander(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class _Scout:
-    """Phase 1 of one ballot: what each acceptor still has to show, and the highest-ballot value of each slot so far."""
+    """The state of phase 1 for one ballot: the answers still missing, and each slot's highest-ballot value so far."""
 
     from_slot: int
     sent_at_s: float
-    #: The first slot of the next page of each acceptor; absent once it has shown everything.
+    #: For each acceptor that has not reported everything yet: the slot at which its next p1b starts.
     owed: dict[Member, int]
     shown: dict[int, PValue] = field(default_factory=dict)
 
 
 class Leader:
-    """The scout and commanders of one replica in one view. Idle until ``scout``; leading once ``is_leading``."""
+    """Runs phases 1 and 2 for one replica in one view. It is idle until ``scout`` is called."""
 
     def __init__(self, view: View, outputs: Outputs, config: Config, *, noop: bytes) -> None:
-        """``noop`` fills gaps. Adopted slots are proposed within ``max_slots_in_flight``; callers bound new ones."""
+        """Create an idle leader. ``noop`` is the value to propose for gaps in the log.
+
+        Values adopted in phase 1 are proposed at most ``max_slots_in_flight`` at a time. ``propose`` has no such limit,
+        so its user must check ``has_window``.
+        """
         self.view = view
         self.ballot = BOTTOM
         #: True from the end of phase 1 until ``retire``.
@@ -88,7 +94,7 @@ class Leader:
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrift = Thrift(view.acceptors)
-        #: An acceptor has dropped the slots below this one, some of which phase 1 asks for; 0 if none has.
+        #: If phase 1 asks for slots that an acceptor has dropped: the first slot that this acceptor keeps. Otherwise 0.
         self.dropped_below = 0
         self._outputs = outputs
         self.quorum = view.quorum
@@ -116,13 +122,13 @@ class Leader:
         return self._scout is not None and not self.is_leading
 
     def has_window(self, slots: int) -> bool:
-        """Return whether it ``may_propose``, and fewer than so many slots are in flight."""
+        """Return whether ``may_propose`` is true and the number of slots in flight is below ``slots``."""
         if self.is_held or self.stop_slot is not None:
             return False
         return self.is_leading and len(self._commanders) + len(self._adopted) < slots
 
     def scout(self, ballot: Ballot, from_slot: int, now_s: float) -> None:
-        """Begin phase 1 of a fresh ballot, from the learner's first unknown slot on."""
+        """Begin phase 1 of a new ballot. ``from_slot`` is the first slot whose decision this replica does not know."""
         self.retire()
         self.ballot = ballot
         self.dropped_below = 0
@@ -148,7 +154,7 @@ class Leader:
         return slot
 
     def receive_p1b(self, source: Member, message: P1b, known: Callable[[int], bytes | None], now_s: float) -> bool:
-        """Take in a page of promises, and return whether it ended phase 1. ``known`` looks up decided values."""
+        """Handle a p1b, and return whether it completed phase 1. ``known(slot)`` returns a decided value, or None."""
         scout = self._scout
         if scout is None or not message.ballot == message.promised == self.ballot:
             return False
@@ -170,7 +176,7 @@ class Leader:
         return True
 
     def receive_p2b(self, source: Member, message: P2b) -> Decided | None:
-        """Take in one acceptance, and return the decision if it completed a majority."""
+        """Handle a p2b. Return the decision if this vote completed a majority, and None otherwise."""
         if not self.is_leading or not message.ballot == message.promised == self.ballot:
             return None
         commander = self._commanders.get(message.slot)
@@ -185,13 +191,13 @@ class Leader:
         return Decided(message.slot, commander.value)
 
     def advance(self, now_s: float) -> None:
-        """Propose adopted slots as far as the window allows; to be called whenever a slot was decided."""
+        """Propose more of the values adopted in phase 1, up to ``max_slots_in_flight``. Call after each decision."""
         while self._adopted and len(self._commanders) < self._window:
             adopted = self._adopted.popleft()
             self._command(adopted.slot, adopted.value, now_s)
 
     def resend_to(self, acceptor: Member) -> None:
-        """Repeat what an acceptor may have missed, after its connection was made again."""
+        """Resend the p1a and p2a messages that an acceptor has not answered, after reconnecting to it."""
         if self._scout is not None and acceptor in self._scout.owed:
             self._ask(acceptor, self._scout.owed[acceptor])
         for slot, commander in self._commanders.items():
@@ -199,14 +205,14 @@ class Leader:
                 self._outputs.send.append(Send((acceptor,), P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def ask_spared(self, sent_before_s: float = math.inf) -> None:
-        """Ask the spared acceptors too, for the slots that were proposed before this moment."""
+        """Send p2a to the acceptors left out at first, for undecided slots proposed up to ``sent_before_s``."""
         for slot, commander in self._commanders.items():
             if commander.spared and commander.sent_at_s <= sent_before_s:
                 spared, commander.spared = commander.spared, ()
                 self._outputs.send.append(Send(spared, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def tick(self, now_s: float) -> None:
-        """Repeat what has not been answered for the retransmission interval."""
+        """Resend p1a and p2a messages that have gone unanswered for the retransmission interval."""
         self.ask_spared(now_s - LATE_S)
         patience = now_s - self._retransmit_interval_s
         if self._scout is not None and self._scout.sent_at_s <= patience:
@@ -228,7 +234,7 @@ class Leader:
                 scout.shown[pvalue.slot] = pvalue
 
     def _adopt(self, scout: _Scout, known: Callable[[int], bytes | None], now_s: float) -> None:
-        """End phase 1: propose again what may be chosen, and empty batches in the gaps, up to the first stop-sign."""
+        """End phase 1. Repropose the reported values and fill gaps with empty batches, up to the first stop-sign."""
         self.is_leading = True
         self.dropped_below = 0
         self.next_slot = max(scout.shown, default=scout.from_slot - 1) + 1

@@ -2,9 +2,9 @@
 
 Invariants:
 
-- a slot has one executed value. If another one is learned for it, the replica stops (``Diverged``) before it executes
-  anything wrong;
-- slots are handed on in order, without gaps, each once;
+- a slot has one executed value. If a different value is learned for the slot, the replica stops (``Diverged``) before
+  it executes anything wrong;
+- slots are passed to the executor in order, without gaps, each once;
 - ``Truncation.below`` only grows. It states a fact about the past, so it stays true when any replica repeats it later.
 """
 
@@ -31,7 +31,7 @@ from concoord_ray.paxos.messages import (
 
 
 class _Beyond(NamedTuple):
-    """A decision above the first gap."""
+    """A decision that cannot be executed yet, because the decision of an earlier slot is missing."""
 
     value: bytes
     is_final: bool
@@ -42,8 +42,8 @@ class Learner:
 
     This is the learner of *Paxos Made Moderately Complex*, section 2.1. A decision that another replica sends is
     **final**: that replica has no gap below it. A decision that this replica makes as leader, beyond a gap, may be
-    void, because a stop-sign may turn up in the gap (Rule P6). It becomes final when the gap is filled without one;
-    until then a final value for the same slot replaces it.
+    void, because a stop-sign may turn up in the gap (Rule P6). It becomes final when the gap is filled without a
+    stop-sign; until then a final value for the same slot replaces it.
     """
 
     def __init__(self, first_slot: int = 0) -> None:
@@ -68,10 +68,10 @@ class Learner:
         return len(values), sum(map(len, values))
 
     def learn(self, slot: int, value: bytes, *, is_final: bool) -> list[Decided]:
-        """Take in a decision, in any order and any number of times, and return the slots that are now ready to execute.
+        """Record a decision, and return the slots that are now ready to execute. Decisions may repeat or be reordered.
 
-        They end with the first stop-sign. The caller must then enter the view that follows, and call ``ready`` for the
-        rest.
+        The result stops after the first stop-sign. In that case, enter the next view and then call ``ready`` for the
+        remaining slots.
         """
         if slot == self.next_slot and not self._beyond:
             return [self._append(value)]
@@ -87,7 +87,7 @@ class Learner:
         return self.ready()
 
     def ready(self) -> list[Decided]:
-        """Return the decisions that follow without a gap, up to the next stop-sign."""
+        """Append to the log, and return, the decisions that follow it without a gap, up to the next stop-sign."""
         ready: list[Decided] = []
         while self._beyond and (following := self._beyond.pop(self.next_slot, None)) is not None:
             ready.append(self._append(following.value))
@@ -104,7 +104,7 @@ class Learner:
         return Decided(slot, value)
 
     def truncate(self, below: int) -> None:
-        """Drop the values of slots below this one."""
+        """Drop the values of all slots before ``below``."""
         count = min(below, self.next_slot) - self.first_slot
         if count > 0:
             self.log_bytes -= sum(map(len, self._log[:count]))
@@ -112,14 +112,14 @@ class Learner:
             self.first_slot += count
 
     def jump(self, next_slot: int) -> None:
-        """Go on from ``next_slot``, after a snapshot has brought the effects of every slot below it."""
+        """Discard the log and continue at ``next_slot``, after installing a snapshot that covers all earlier slots."""
         self.first_slot = self.next_slot = next_slot
         self._log.clear()
         self.log_bytes = 0
         self._beyond = {slot: beyond for slot, beyond in self._beyond.items() if slot >= next_slot and beyond.is_final}
 
     def page(self, from_slot: int, page_bytes: int) -> list[Decided]:
-        """Return decisions from ``from_slot`` on, about ``page_bytes`` of them, and at least one if there is one."""
+        """Return the decisions from ``from_slot`` on that fit into ``page_bytes``. The first may exceed that size."""
         page: list[Decided] = []
         size = 0
         for slot in range(max(from_slot, self.first_slot), self.next_slot):
@@ -132,10 +132,11 @@ class Learner:
 
 
 class LogRepair:
-    """Asks other replicas for missing decisions, and sends them ours.
+    """Fetches missing decisions from other replicas, and sends this replica's decisions to other replicas.
 
-    A replica asks for one page at a time. It repeats a question with growing timeouts, because a slow link would
-    otherwise fill up with copies of the same page.
+    Decisions travel in pages: ``Decisions`` messages of about ``catch_up_page_bytes``. A replica requests one page at a
+    time. It repeats a request with growing timeouts, because a slow link would otherwise fill up with copies of the
+    same page.
     """
 
     def __init__(self, outputs: Outputs, learner: Learner, config: Config) -> None:
@@ -151,7 +152,7 @@ class LogRepair:
         self.gathered: list[Decided] = []
 
     def ask(self, peers: tuple[Member, ...], epoch: int, now_s: float) -> None:
-        """Ask for the decisions after our log, unless that page may be on its way."""
+        """Ask ``peers`` for the decisions after the end of this log, unless the same request was sent recently."""
         slot = self._learner.next_slot
         if slot == self._asked_slot:
             if now_s - self._asked_at_s < self._patience_s:
@@ -164,11 +165,11 @@ class LogRepair:
             self._outputs.send.append(Send(peers, CatchUp(epoch, slot)))
 
     def forget(self) -> None:
-        """Let the next question be asked at once, since the last one may be lost or another replica may know more."""
+        """Let the next ``ask`` send at once, because the last request may be lost or another replica may know more."""
         self._asked_slot = -1
 
     def answer(self, source: Member, message: CatchUp, epoch: int) -> None:
-        """Send one page of decisions, or ``Behind`` if the log does not reach back so far."""
+        """Answer a ``CatchUp`` with one ``Decisions`` message, or with ``Behind`` if those slots were dropped."""
         if message.from_slot < self._learner.first_slot:
             self._outputs.send.append(Send((source,), Behind(epoch, message.from_slot)))
         else:
@@ -180,9 +181,10 @@ class LogRepair:
         self.tell(to, gathered, epoch)
 
     def tell(self, to: tuple[Member, ...], decided: list[Decided], epoch: int) -> None:
-        """Send decisions, which are in slot order, in pages.
+        """Send ``decided``, which must be in slot order, split into ``Decisions`` messages of bounded size.
 
-        A page holds consecutive slots. A leader's own decisions may have gaps, where others told it the decision first.
+        Each message holds consecutive slots. A leader's own list may skip slots that it learned from another replica
+        first, so a gap starts a new message.
         """
         if not to:
             return
@@ -203,33 +205,36 @@ class LogRepair:
         self._outputs.send.append(Send(to, Decisions(epoch, page[0].slot, values, self._learner.next_slot)))
 
 
-#: Election timeouts for which a replica may be behind without progress, or silent if the directory does not name it.
+#: A replica counts as stalled after lagging without progress for this many election timeouts. A replica whose address
+#: is unknown may also be silent for this long before it counts as away.
 _STALLED_ELECTIONS = 10
-#: A replica has caught up if it is no more than so many heartbeats behind the leader.
+#: A replica has caught up if it is no more than this many heartbeats behind the leader.
 _CAUGHT_UP_HEARTBEATS = 3
 #: The value of ``keep_from`` if no slot of the log is needed.
 NEVER = 1 << 62
 #: With storage, how many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
 COPIES = 2
-#: Size of a log that is worth truncating, however few slots it has.
+#: A log of this many bytes is truncated even if that drops only a few slots.
 _TRUNCATE_LOG_BYTES = 4 << 20
 
 
 class Truncation:
-    """The other replicas' progress, and thereby the slots that may be dropped (Rule P13).
+    """Tracks the progress of the other replicas, and decides which slots may be dropped from the log (Rule P13).
 
-    Without storage, followers keep small snapshots in memory, and the log is kept from there on while it is not long.
+    Without storage, a follower keeps a snapshot in memory if the state is small. The slots after that snapshot are kept
+    until the log reaches half of its limit (``is_long``).
 
     Silence is counted in unanswered heartbeats, not in time: a leader that has just begun, or was paused, has asked
-    nobody yet. A replica that the directory does not name gets no heartbeats but may live, so it has ten times as long.
+    nobody yet. A replica whose address is not known from the registries gets no heartbeats but may be alive, so it is
+    allowed ten times as much silence.
     """
 
     def __init__(self, index: int, config: Config) -> None:
-        #: Every slot below this one may be dropped, and is dropped here.
+        #: Every slot below this one may be dropped, and this replica drops it.
         self.below = 0
-        #: Every slot below this one is applied here.
+        #: This replica has applied every slot below this one.
         self.applied_slot = 0
-        #: The effects of every slot below this one are on disk here.
+        #: This replica has the effects of every slot below this one on disk.
         self.durable_slot = 0
         #: Without storage: this replica needs the log from this slot on to bring others up to date.
         self.keep_from = NEVER
@@ -242,14 +247,14 @@ class Truncation:
         #: The last progress report of each other replica, and when it came.
         self.progress: dict[Member, Progress] = {}
         self.told_at_s: dict[Member, float] = {}
-        #: The indices of the replicas in the directory, which are sent heartbeats.
+        #: The indices of the replicas whose addresses are known. Only these are sent heartbeats.
         self._asked: set[int] = set()
         #: By index: how many heartbeats of this leadership in a row were not answered.
         self._unanswered: dict[int, float] = {}
         #: By index: the slot that the replica had applied, and for how many heartbeats it has been behind without
         #: progress.
         self._stalled: dict[int, tuple[int, int]] = {}
-        #: What was applied here at each of the last heartbeats.
+        #: This replica's ``applied_slot`` at each of the last few heartbeats.
         self._applied_lately: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
         # Well below the limit: a full log takes no commands, so it would never grow enough to be truncated.
         self._worth_bytes = min(_TRUNCATE_LOG_BYTES, config.max_log_bytes // 4)
@@ -260,13 +265,13 @@ class Truncation:
         return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot, self.keep_from)
 
     def progressed(self, replica: Member, progress: Progress, now_s: float) -> None:
-        """Take in another replica's progress report."""
+        """Record another replica's progress report."""
         self.progress[replica] = progress
         self.told_at_s[replica] = now_s
         self._unanswered.pop(replica.index, None)
 
     def retain(self, replicas: tuple[Member, ...]) -> None:
-        """Forget every replica but these, which are the replicas in the directory."""
+        """Set the replicas whose addresses are known, and forget the progress of all other replicas."""
         self._asked = {replica.index for replica in replicas}
         for replica in [replica for replica in self.progress if replica not in replicas]:
             self.disconnected(replica)
@@ -305,11 +310,14 @@ class Truncation:
         return sum(index != self._index and self.progress_of(index) is not None for index in view.replicas)
 
     def heard(self, below: int) -> None:
-        """Take over the leader's ``below``."""
+        """Raise ``below`` to the truncation point that the leader has announced in a heartbeat."""
         self.below = max(self.below, below)
 
     def decide(self, view: View, learner: Learner) -> None:
-        """Count unanswered heartbeats, and raise ``below`` if that drops enough. For leaders, before each heartbeat."""
+        """Count unanswered heartbeats, and advance the truncation point ``below`` if enough of the log can be dropped.
+
+        The leader calls this before each heartbeat.
+        """
         self._applied_lately.append(self.applied_slot)
         for index in {*view.replicas, *(replica.index for replica in self.progress)} - {self._index}:
             weight = 1.0 if index in self._asked else 1 / _STALLED_ELECTIONS
@@ -326,10 +334,10 @@ class Truncation:
             self.below = safe
 
     def _safe_below(self, view: View, log_bytes: int) -> int:
-        """Return the slot below which the log is needed by nobody.
+        """Return the first slot that some replica may still need.
 
-        While the log is not long, that includes replicas on their way into the view, which would otherwise never catch
-        up.
+        Until the log reaches half of its limit (``is_long``), replicas that are waiting to join the view count too.
+        Otherwise they would never catch up.
         """
         applied = [self.applied_slot]
         for index in view.replicas:
@@ -345,7 +353,10 @@ class Truncation:
         return min(applied)
 
     def durable_below(self, view: View) -> int:
-        """Return the slot up to which two replicas of the view, or all that are present, have snapshots on disk."""
+        """Return the slot below which two replicas of the view have everything on disk.
+
+        If no other replica of the view has reported its progress, only this replica counts.
+        """
         durable = [self.durable_slot]
         for index in view.replicas:
             progress = self.progress_of(index)
@@ -355,5 +366,5 @@ class Truncation:
 
 
 def is_long(log_bytes: int, config: Config) -> bool:
-    """Return whether the log has reached half of its limit, from which on replicas that are away are not waited for."""
+    """Return whether the log exceeds half of its limit. From then on, the leader stops waiting for absent replicas."""
     return 2 * log_bytes > config.max_log_bytes

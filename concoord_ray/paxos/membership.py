@@ -3,15 +3,15 @@
 This is the judgement of one leader. Safety does not depend on it, because a view holds only once a majority of the
 present acceptors has accepted its stop-sign.
 
-- An acceptor that is silent is replaced by another incarnation at its index, if that one answers (Rule P8). One that
-  still answers is never replaced, whatever Ray believes.
-- A replica stays in the view while it is away, since it does not vote, until the log that is kept for it grows long. It
-  is taken in again when it has caught up.
-- A replica that answers but has long made no progress is left out in the same way, if there is another one besides the
-  leader. Otherwise it would hold up truncation for everybody.
-- A member is replaced by its successor, the one with a higher index at its position, as soon as that one answers and,
-  if it is a replica, has caught up. This is how members move between nodes. It is never undone, so a member that was
-  replaced can be stopped.
+- An acceptor that is silent is replaced by another incarnation at its index, if the new incarnation answers (Rule P8).
+  An acceptor that still answers is never replaced, whatever Ray believes.
+- An absent replica stays in the view, since replicas do not vote. It is removed only when the log that is kept for it
+  grows long, and is added again when it has caught up.
+- A replica that answers but has long made no progress is left out in the same way, if the view has another working
+  replica besides the leader. Otherwise it would hold up truncation for everybody.
+- A member moves to another node by being replaced with a successor: acceptor 2 with acceptor 102, for example. The two
+  have the same position (``position_of``). The successor enters the view as soon as it answers and, if it is a replica,
+  has caught up. This is never undone, so a member that was replaced can be stopped.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES, Truncation, is_long
 from concoord_ray.paxos.messages import Member, View, position_of
 
-#: An acceptor counts as alive if it has answered within so many heartbeats.
+#: An acceptor counts as alive if it has answered within this many heartbeats.
 _ALIVE_HEARTBEATS = 5
-#: Silence of an acceptor before another incarnation replaces it.
+#: An acceptor must be silent for this long before another incarnation replaces it.
 _REPLACE_AFTER_S = 0.5
 
 
@@ -38,11 +38,11 @@ class Size(NamedTuple):
 
 
 def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | None, int]], config: Config) -> bool:
-    """Return whether an ensemble has come to the size that a command set in ``resized_slot``.
+    """Return whether the resize to ``size``, requested by the command in ``resized_slot``, is complete.
 
-    Then nobody needs the members beyond that size any more. ``standings`` are the view and durable slot of the replicas
-    within that size that could be asked. Every one of those replicas must have answered, and all must have entered one
-    view of this size that began after the slot. An earlier view does not count, even of the same size: a leader that
+    Once it is complete, the surplus members can be stopped. ``standings`` has the view and the durable slot of each
+    remaining replica that has answered. All remaining replicas must have answered, and must be in the same view, which
+    has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader that
     died may have proposed another size in it, and its stop-sign may still be adopted.
 
     With storage, enough disks must hold everything before that view, because a replica that restarts from an older
@@ -61,22 +61,22 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
 
 
 class ViewPlanner:
-    """The living acceptors, as far as one replica knows, and the view that it would propose as the leader."""
+    """Tracks which acceptors are alive, and computes the next view for this replica to propose when it leads."""
 
     def __init__(self, index: int, config: Config) -> None:
         #: The size that users want, and the slot of the command that set it.
         self.size = Size(config.acceptors, config.replicas)
         self._resized_slot = -1
-        #: Includes acceptors that are not in the view.
+        #: When each acceptor last answered, including acceptors outside the view.
         self.heard_at_s: dict[Member, float] = {}
         self._index = index
         self._config = config
         self._reported: dict[int, Member] = {}
-        #: Acceptors whose connection was closed since. They do not count as alive, however lately they answered.
+        #: Acceptors whose connection has closed since their last answer. They do not count as alive.
         self._closed: set[Member] = set()
 
     def resize(self, size: Size, resized_slot: int) -> None:
-        """Take over the size that a command in this slot has set."""
+        """Record the wanted numbers of acceptors and replicas, as set by the command in ``resized_slot``."""
         self.size, self._resized_slot = size, resized_slot
 
     def heard(self, acceptor: Member, now_s: float) -> None:
@@ -91,16 +91,16 @@ class ViewPlanner:
             self._closed.add(acceptor)
 
     def majority_heard_at_s(self, view: View) -> float:
-        """Return the latest time since which a majority has answered."""
+        """Return the latest time such that a majority of the view's acceptors has answered at or after it."""
         latest = sorted((self.heard_at_s.get(acceptor, -math.inf) for acceptor in view.acceptors), reverse=True)
         return latest[view.quorum - 1]
 
     def set_acceptors(self, acceptors: tuple[Member, ...]) -> None:
-        """Take over the acceptors that the directory has."""
+        """Record the acceptors that the registries currently list, whether or not they are in the view."""
         self._reported = {acceptor.index: acceptor for acceptor in acceptors}
 
     def candidates(self, view: View) -> tuple[Member, ...]:
-        """Return the acceptors in the directory that are not in the view."""
+        """Return the acceptors that the registries list but that are not in ``view``."""
         return tuple(member for member in self._reported.values() if member not in view.acceptors)
 
     def following(
@@ -108,7 +108,7 @@ class ViewPlanner:
     ) -> View | None:
         """Return the view to propose in ``next_slot``, None if ``view`` should stay.
 
-        After a resizing there is a new view in any case, see ``is_reached``.
+        A resize always leads to a new view, even with the same members. ``is_reached`` explains why.
         """
         acceptors, replicas = self.wanted(view, truncation, log_bytes, now_s)
         if (acceptors, replicas) == (view.acceptors, view.replicas) and self._resized_slot < view.first_slot:
@@ -144,7 +144,10 @@ class ViewPlanner:
         return other.index > member.index
 
     def _replica_for(self, position: int, view: View, truncation: Truncation) -> int:
-        """Return the index of the replica that should have a position."""
+        """Return the index of the replica that the next view should have at ``position`` (see ``position_of``).
+
+        For position 2, that is replica 2 until a successor such as replica 102 has caught up.
+        """
         held = view.replica_at(position)
         there = [replica.index for replica in truncation.progress if position_of(replica.index) == position]
         if held is None:
@@ -152,7 +155,7 @@ class ViewPlanner:
         return max([held, *(index for index in there if truncation.has_caught_up(index, view))])
 
     def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
-        """Return the replicas that the view should have, of which at least one is present."""
+        """Return the indices of the replicas for the next view. Keep the current ones if none of those is reachable."""
         wanted = []
         for position in range(self.size.replicas):
             index = self._replica_for(position, view, truncation)
@@ -179,7 +182,7 @@ class ViewPlanner:
         return self.heard_at_s.get(acceptor, since_s - 1) >= since_s
 
     def _forget(self, view: View) -> None:
-        """Drop acceptors that are neither in the view nor in the directory."""
+        """Forget acceptors that are neither in the view nor listed by the registries."""
         if len(self.heard_at_s) > len(view.acceptors) + len(self._reported):
             known = {*view.acceptors, *self._reported.values()}
             self.heard_at_s = {member: at_s for member, at_s in self.heard_at_s.items() if member in known}

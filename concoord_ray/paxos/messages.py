@@ -1,8 +1,9 @@
-"""Members and views, ballots, the messages between acceptors and replicas, and what a step asks its role to do.
+"""The data types of Paxos: members, views, ballots, messages, durable records and ``Outputs``.
 
 Message names follow *Paxos Made Moderately Complex* (p1a, p1b, p2a, p2b, decision). Messages may be lost, duplicated,
 reordered and late: each must be safe to receive any number of times, at any time. Every message carries its epoch. The
-ensemble and incarnation of the sender are not in it, since its connection has proved them (``net.handshake``).
+ensemble and incarnation of the sender are not in the message, since the connection's handshake has authenticated both
+(``net.handshake``).
 
 The ``value`` of a slot is an encoded ``protocol.commands.Batch`` or a stop-sign (``stop_sign``). It stays bytes on its
 way from the leader to the executor.
@@ -37,12 +38,12 @@ SUCCESSOR_STEP = 100
 
 
 def position_of(index: int) -> int:
-    """Return the position that a member shares with its successors: acceptors 2, 102 and 202 have position 2."""
+    """Return the number, or position, that a member shares with its successors: 2 for the indices 2, 102 and 202."""
     return index % SUCCESSOR_STEP
 
 
 class Member(NamedTuple):
-    """One incarnation of a role at an index. ``incarnation`` is a random number.
+    """Identifies one incarnation of a member, such as acceptor 2. ``incarnation`` is a random number.
 
     An acceptor that lost its promises comes back as another member (Rule P3).
     """
@@ -77,16 +78,16 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         return len(self.acceptors) // 2 + 1
 
     def has(self, member: Member) -> bool:
-        """Whether a member takes part."""
+        """Return whether ``member`` is an acceptor or a replica of this view."""
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
 
     def replica_at(self, position: int) -> int | None:
-        """Return the index of the replica at a position, None if the view has none there."""
+        """Return the index of the view's replica whose ``position_of`` is ``position``, or None if there is none."""
         return next((index for index in self.replicas if position_of(index) == position), None)
 
 
 class Thrift(msgspec.Struct, frozen=True):
-    """The acceptors to ask first, at least a majority, and those to ask only if one of these is late.
+    """Splits the acceptors into ``asked`` (at least a majority) and ``spared`` (asked only if an answer is late).
 
     This is the thrifty mode of *There Is More Consensus in Egalitarian Parliaments* (Moraru et al., 2013).
     """
@@ -96,7 +97,7 @@ class Thrift(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, view: View, quickest: Container[Member]) -> Thrift:
-        """Spare all acceptors of a view but the quickest."""
+        """Return a ``Thrift`` that asks the ``quickest`` acceptors first, and spares the rest of the view."""
         asked = tuple(each for each in view.acceptors if each in quickest)
         return cls(asked, tuple(each for each in view.acceptors if each not in quickest))
 
@@ -108,7 +109,7 @@ _decode = msgspec.msgpack.Decoder(View).decode
 
 
 def stop_sign(following: View) -> bytes:
-    """Return the value that ends an epoch (Rule P6); the view ``following`` holds above its slot."""
+    """Return the slot value that ends an epoch (Rule P6). The view ``following`` applies from the next slot on."""
     return _STOP_SIGN + _encode(following)
 
 
@@ -158,7 +159,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="type", g
 
 
 class P1a(_Message, frozen=True, array_like=True, tag=1):
-    """Scout to acceptor: promise ``ballot``, and show what you accepted from ``from_slot`` on.
+    """Scout to acceptor: promise ``ballot``, and report what you accepted from ``from_slot`` on.
 
     It carries the view, so that the acceptor can check that the view names it (Rule P3).
     """
@@ -169,11 +170,12 @@ class P1a(_Message, frozen=True, array_like=True, tag=1):
 
 
 class P1b(_Message, frozen=True, array_like=True, tag=2):
-    """Acceptor to the scout of ``ballot``: the ballot that I have promised, and one page of what I accepted.
+    """Acceptor to the scout of ``ballot``: the ballot that I have promised, and the values that I have accepted.
 
-    If ``promised`` is not ``ballot``, the scout is preempted, and the page is empty. The page is in slot order from
-    ``from_slot`` on; the next one starts at ``next_slot``, None after the last. Slots below ``truncated_below`` are not
-    shown, even if something was accepted for them.
+    If ``promised`` is not ``ballot``, the scout is preempted, and ``accepted`` is empty. A long answer is split into
+    several messages, called pages. Each lists values in slot order, starting at ``from_slot``. The next page starts at
+    ``next_slot``, which is None in the last page. Slots below ``truncated_below`` are not reported, even if something
+    was accepted for them.
 
     ``ballot`` is repeated because the refusal of an earlier p1a of the same replica, arriving late, would otherwise
     look like a promise with nothing accepted.
@@ -198,7 +200,7 @@ class P2a(_Message, frozen=True, array_like=True, tag=3):
 
 
 class P2b(_Message, frozen=True, array_like=True, tag=4):
-    """Acceptor to the commander of ``ballot``: I accepted ``slot`` if ``promised`` is ``ballot``; else it is preempted.
+    """Acceptor to commander: I accepted ``slot`` if ``promised`` equals ``ballot``; otherwise you are preempted.
 
     ``ballot`` is repeated because the refusal of an earlier p2a, arriving late, would otherwise look like an
     acceptance.
@@ -213,8 +215,8 @@ class P2b(_Message, frozen=True, array_like=True, tag=4):
 class Ping(_Message, frozen=True, array_like=True, tag=5):
     """Replica to acceptor: are you there, and what have you promised? The pong returns ``nonce``.
 
-    A candidate or leader checks so whether it reaches a majority, and a leader confirms reads. Slots below
-    ``truncate_below`` may be dropped (Rule P13).
+    Candidates and leaders use pings to check that they reach a majority. Leaders also use them to confirm reads. Slots
+    below ``truncate_below`` may be dropped (Rule P13).
     """
 
     epoch: int
@@ -237,8 +239,8 @@ class Pong(_Message, frozen=True, array_like=True, tag=6):
 class Decisions(_Message, frozen=True, array_like=True, tag=7):
     """Replica to replica: these values were chosen for ``first_slot`` and the slots that follow it.
 
-    The sender has handed on every slot below them, so they are final, whatever epoch decided them. It knows the
-    decisions of all slots below ``decided``, of which this page may show only a part.
+    The sender's log has no gap before these slots, so the values are final, whichever epoch decided them. The sender
+    knows the decisions of all slots below ``decided``; this message may carry only some of them.
     """
 
     epoch: int
@@ -251,7 +253,8 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     """Leader to replica: I lead with ``ballot``, every slot below ``decided`` is decided.
 
     The log may be truncated below ``truncate_below``. ``time_ns`` is the leader's ensemble time, from which the next
-    leader goes on. Time never falls because its stamps are in the log; this only keeps it from standing still.
+    leader continues. The timestamps in the log already keep ensemble time from going backwards; ``time_ns`` only keeps
+    it from standing still across a change of leader.
     """
 
     epoch: int
@@ -275,7 +278,7 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
 
 
 class Behind(_Message, frozen=True, array_like=True, tag=12):
-    """Replica to replica, in answer to a CatchUp from ``from_slot``: my log begins above it, so you need a snapshot."""
+    """Replica to replica, in answer to a CatchUp: I have dropped ``from_slot`` from my log, so you need a snapshot."""
 
     epoch: int
     from_slot: int
@@ -314,9 +317,10 @@ class SnapshotPull(_Message, frozen=True, array_like=True, tag=13):
 
 
 class SnapshotChunk(_Message, frozen=True, array_like=True, tag=14):
-    """Replica to replica: the bytes from ``offset`` on of a snapshot of ``size_bytes``, taken when ``slot`` was next.
+    """Replica to replica: one chunk of a snapshot, starting at byte ``offset``.
 
-    ``number`` tells the snapshots of one replica apart, since two of the same slot may differ in their bytes.
+    The snapshot has ``size_bytes`` in all, and covers the slots below ``slot``. ``number`` tells the snapshots of one
+    replica apart, since two snapshots of the same slot may differ in their bytes.
     """
 
     slot: int
@@ -333,7 +337,7 @@ class SnapshotComing(_Message, frozen=True, array_like=True, tag=19):
 
 
 class NewerView(_Message, frozen=True, array_like=True, tag=10):
-    """To the sender of a message of an epoch that is over: the newest view that I know (Rule P7)."""
+    """Answer to a message from an epoch that has ended: this is the newest view that I know (Rule P7)."""
 
     view: View
 
@@ -377,7 +381,7 @@ Record = Union[Joined, Promised, Accepted, Truncated]
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """One message, from here or from a layer above, for one or several members; it is encoded once."""
+    """A request to send one message to one or more members. The message is encoded only once."""
 
     to: tuple[Member, ...]
     message: Message
@@ -393,10 +397,10 @@ class Decided(msgspec.Struct, frozen=True, gc=False):
 class Outputs(msgspec.Struct, gc=False):
     """The writes, messages and decisions that all steps since the last ``take`` have asked for.
 
-    A core is stepped with one event after another, and appends to its ``Outputs``. The role then takes and performs
-    them: **everything in ``persist`` must be durable before anything in ``send`` of the same or a later step leaves**
-    (Rule P2). There must be no await between stepping and taking, so that outputs leave in the order in which they were
-    made.
+    A core is stepped with one event after another, and appends to its ``Outputs``. The role then takes the outputs and
+    carries them out: **everything in ``persist`` must be durable before anything in ``send`` of the same or a later
+    step leaves** (Rule P2). There must be no await between stepping and taking, so that outputs leave in the order in
+    which they were made.
     """
 
     persist: list[Record] = []

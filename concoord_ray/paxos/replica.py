@@ -5,8 +5,8 @@ feeds events in (``receive``, ``connected``, ``disconnected``, ``tick``, ``propo
 ``outputs``.
 
 A leader executes its decisions at once, but tells the other replicas only once a tick: no client waits for them, and
-waking them for every slot would cost as much as the slot itself. If the leader dies before, its successor finds the
-decisions in phase 1.
+waking them for every slot would cost as much as the slot itself. If the leader dies before it has told them, the next
+leader finds the decisions in phase 1.
 
 Reads follow Rules R11 and R12: ``confirm`` begins the round, and ``read_barrier`` is the slot to wait for. Once a
 majority still promises this ballot, no later leader can have decided anything before the round began. Nor can another
@@ -51,9 +51,9 @@ from concoord_ray.paxos.messages import (
     stop_sign,
 )
 
-#: Election timeouts for which the next view change waits for replicas in an earlier epoch.
+#: The next view change waits at most this many election timeouts for replicas that are still in an earlier epoch.
 _PATIENCE_ELECTIONS = 10
-#: A replica that has reported nothing for so many heartbeats is not waited for.
+#: A replica that has reported nothing for this many heartbeats is not waited for.
 _SILENT_HEARTBEATS = 5
 
 
@@ -62,14 +62,14 @@ _HEARD_PRECISION_S = 0.01
 
 
 class EpochSync:
-    """Lets the replicas enter an epoch together, by tracking which of them have entered it.
+    """Tracks which replicas have entered the current epoch, so that the leader can wait for the rest.
 
-    A replica that has handed on a stop-sign is in the next epoch at once, and may be the only one that knows of it. Two
-    things wait until the others have followed:
+    A replica enters the next epoch as soon as its log reaches a stop-sign, and may then be the only replica that knows
+    of that epoch. Two things wait until the other replicas have followed:
 
     - **The first proposal** (Rule P9).
-    - **The next view change**, which may end members that a replica that is behind still needs. With storage, disks
-      must also hold what happened before the epoch, because a replica that restarts from an older snapshot is behind.
+    - **The next view change**, which may remove members that a lagging replica still needs. With storage, disks must
+      also hold what happened before the epoch, because a replica that restarts from an older snapshot is behind.
 
     A new leader does not know yet who is there, so it first hears from every connected replica. Nobody is waited for
     forever: a replica that is silent or takes too long gets what it misses from the leader later.
@@ -78,16 +78,16 @@ class EpochSync:
     def __init__(self, truncation: Truncation, config: Config, now_s: float) -> None:
         self._truncation = truncation
         self._config = config
-        #: The connected replicas, and since when they are.
+        #: The connected replicas, each with the time at which it connected.
         self._linked: dict[Member, float] = {}
-        #: The replicas that had long been silent when this one entered the epoch.
+        #: The replicas that had long been silent when this replica entered the epoch.
         self._silent: set[Member] = set()
         self._leads_on = False
         self._began_at_s = now_s
         self._held_at_s = now_s
 
     def begin(self, now_s: float, *, leads_on: bool) -> None:
-        """Begin an epoch. ``leads_on``: this replica led the last one, and runs phase 1 of this one at once."""
+        """Begin an epoch. ``leads_on`` is true if this replica led the previous epoch and starts phase 1 at once."""
         self._began_at_s = now_s
         self._leads_on = leads_on
         for replica, opened_at_s in self._linked.items():
@@ -105,7 +105,10 @@ class EpochSync:
         self._silent.discard(replica)
 
     def hold(self, leader: Leader, now_s: float) -> None:
-        """At the end of phase 1: hold back new proposals if nothing has happened in the epoch yet."""
+        """Hold back new proposals if phase 1, which has just ended, found no value in this epoch (Rule P9).
+
+        Proposals are never held back in epoch 0.
+        """
         leader.is_held = leader.view.epoch > 0 and leader.adopted_below == leader.view.first_slot
         self._held_at_s = now_s
         if not self._leads_on:
@@ -114,16 +117,17 @@ class EpochSync:
         self._truncation.ask_anew()
 
     def let_go(self, leader: Leader, now_s: float) -> None:
-        """Allow proposals once every replica that is present has entered the epoch, or has had its time."""
+        """Allow proposals again once the connected replicas have entered the epoch, or after an election timeout."""
         if leader.is_held and (
             now_s - self._held_at_s >= self._config.election_timeout_s or self._has_entered(leader.view, now_s)
         ):
             leader.is_held = False
 
     def is_complete(self, view: View, now_s: float) -> bool:
-        """Return whether nobody needs the epoch before this one any more, so that a further view may follow.
+        """Return whether the change to ``view`` is complete, so that the next view change may begin.
 
-        This replica must have applied that epoch's slots, which may have changed the size, for example.
+        It is complete when no replica needs the previous epoch any more. This replica must also have applied all slots
+        of the previous epoch, since one of them may hold a resize.
         """
         if self._truncation.applied_slot < view.first_slot:
             return False
@@ -135,7 +139,11 @@ class EpochSync:
         return not self._config.storage or self._truncation.durable_below(view) >= view.first_slot
 
     def _awaited(self, view: View) -> set[Member]:
-        """Return the connected replicas, except successors: calls must not wait while these fetch a snapshot."""
+        """Return the connected replicas to wait for.
+
+        A successor that has yet to replace a replica of the view is left out: calls must not wait while it fetches a
+        snapshot.
+        """
         held = {position_of(index): index for index in view.replicas}
         return {each for each in self._linked if each.index <= held.get(position_of(each.index), each.index)}
 
@@ -155,7 +163,7 @@ class EpochSync:
 
 
 class Replica:
-    """Consensus as one replica sees it. ``noop`` is the value that fills gaps."""
+    """The consensus state of one replica: election, leadership and log. ``noop`` is the value that fills gaps."""
 
     def __init__(
         self, me: Member, view: View, config: Config, *, noop: bytes, rng: random.Random, now_s: float
@@ -179,9 +187,10 @@ class Replica:
         self.membership = ViewPlanner(me.index, config)
         #: Ensemble time for heartbeats, set by the role.
         self.time_ns = 0
-        #: The other replicas in the directory.
+        #: The other replicas that the registries list.
         self.peers: tuple[Member, ...] = ()
-        #: The end of this replica's log when others turned out to have dropped what follows, None if they have not.
+        #: The slot that this replica needed next when it found that other members had dropped it. None if that never
+        #: happened.
         self._behind_at: int | None = 0 if view.first_slot > 0 else None
         self._quorum_check = QuorumCheck(self.outputs, self.truncation, config)
         self._next_heartbeat_s = now_s
@@ -210,22 +219,22 @@ class Replica:
 
     @property
     def may_confirm(self) -> bool:
-        """Whether a confirmation round may begin now (Rule R12)."""
+        """Whether ``confirm`` may be called now, to confirm this leadership for reads (Rule R12)."""
         return self.leader.may_propose
 
     @property
     def is_behind(self) -> bool:
-        """Whether others have dropped the slots that this replica needs next, so that it needs a snapshot."""
+        """Whether other members have dropped the slots that this replica needs next, so that it needs a snapshot."""
         return self._behind_at == self.learner.next_slot and not self.is_leader  # Phase 1 showed a leader what follows.
 
     def set_members(self, acceptors: tuple[Member, ...], replicas: tuple[Member, ...]) -> None:
-        """Take over the acceptors and replicas that the directory has, in the view or not."""
+        """Record the acceptors and replicas that the registries list, whether or not they are in the view."""
         self.peers = tuple(replica for replica in replicas if replica.index != self.me.index)
         self.truncation.retain(self.peers)
         self.membership.set_acceptors(acceptors)
 
     def install(self, view: View, next_slot: int, now_s: float) -> bool:
-        """Go on from a snapshot with the effects of all slots below ``next_slot``; return False if we are further."""
+        """Continue from a snapshot of all slots below ``next_slot``. Return False if the log is that long already."""
         if next_slot <= self.learner.next_slot:
             return False
         self.learner.jump(next_slot)
@@ -240,7 +249,7 @@ class Replica:
         return True
 
     def again_from(self, slot: int) -> bool:
-        """Hand on every slot from this one on once more. Return False, and do nothing, if the log begins later."""
+        """Queue all decisions from ``slot`` on for execution again. Return False if the log lacks that slot."""
         reaches_back = self.learner.first_slot <= slot <= self.learner.next_slot
         if reaches_back:
             self.outputs.decisions[:] = self.learner.page(slot, self.learner.log_bytes)
@@ -251,7 +260,10 @@ class Replica:
         self._step_down(None, self.leader.ballot, now_s)
 
     def hand_over(self, index: int, now_s: float) -> bool:
-        """Let another replica lead at once. Return False, and lead on, unless it is in the view and has caught up."""
+        """Transfer the leadership to replica ``index``, and return whether the transfer was started.
+
+        If that replica is not in the view or has not caught up, return False and keep leading.
+        """
         to = tuple(peer for peer in self.peers if peer.index == index and index in self.view.replicas)
         if not (to and self.leader.may_propose and self.truncation.has_caught_up(index, self.view)):
             return False
@@ -261,13 +273,16 @@ class Replica:
         return True
 
     def confirm(self, now_s: float) -> int:
-        """Begin a confirmation round and return its nonce. It confirms reads that arrived before this call."""
+        """Ping the acceptors to confirm that this replica still leads, and return the nonce of this round of pings.
+
+        Once ``confirmed_nonce`` reaches that nonce, the reads that arrived before this call are confirmed.
+        """
         return self._quorum_check.begin(self.view, now_s, self._read_thrift).nonce
 
     # Events.
 
     def receive(self, source: Member, message: Message, now_s: float) -> None:
-        """Step with one message from an acceptor or another replica."""
+        """Handle one message from an acceptor or another replica."""
         if type(message) is P2b or type(message) is Pong or type(message) is P1b:
             self.membership.heard(source, now_s)
             # Majorities are of this view's incarnations and this epoch alone.
@@ -305,7 +320,7 @@ class Replica:
             self._log_repair.ask(self.peers, self.view.epoch, now_s)
 
     def connected(self, member: Member, now_s: float) -> None:
-        """A connection to ``member`` is open: repeat at once what the last one may have lost."""
+        """Handle a new connection to ``member``: resend any messages that the previous connection may have lost."""
         if member in self._acceptors:
             self.leader.resend_to(member)
             self._quorum_check.resend_to(member)
@@ -316,7 +331,7 @@ class Replica:
                 self._send_heartbeat((member,))
 
     def disconnected(self, member: Member, now_s: float) -> None:
-        """The connection to ``member`` was closed: if it led, suspect it at once."""
+        """Handle a closed connection to ``member``. If that member was the leader, schedule a candidacy at once."""
         self._epoch_sync.disconnected(member)
         self.truncation.disconnected(member)
         self.membership.disconnected(member)
@@ -329,7 +344,7 @@ class Replica:
             self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(member.index))
 
     def tick(self, now_s: float) -> None:
-        """Step with the passing of time; call it at least every tenth of a heartbeat interval."""
+        """Handle timeouts and periodic work. Call this at least ten times per heartbeat interval."""
         if self.is_leader:
             self._lead(now_s)
         elif now_s >= self.election.deadline_s and self.truncation.applied_slot >= self.learner.first_slot:
@@ -343,7 +358,7 @@ class Replica:
     # Following and campaigning.
 
     def probed(self, now_s: float) -> None:
-        """Handle the probe of a client that hears no leader: become a candidate if that goes on."""
+        """Handle a client's report that it hears no leader. If such reports keep coming, become a candidate."""
         if self.election.probed(self.learner.next_slot, self.truncation.applied_slot, now_s) and not self.is_behind:
             self.election.schedule_candidacy(now_s, 1, behind=-1)
 
@@ -402,7 +417,7 @@ class Replica:
         if (answered := self._quorum_check.answered(message.nonce)) is None:
             return
         if message.truncated_below > self.learner.next_slot and not self.is_leader:
-            self._behind_at = self.learner.next_slot  # It cannot show what we miss, so its promise would not count.
+            self._behind_at = self.learner.next_slot  # It has dropped slots that we lack, so ignore its answer.
             return
         answered.promised[source] = message.promised
         if not self.leader.is_leading:
@@ -431,7 +446,7 @@ class Replica:
             self._lead(now_s)
         elif self.learner.next_slot < self.leader.dropped_below:
             self._behind_at = self.learner.next_slot
-        elif self.leader.dropped_below:  # Others have told us since: ask only for what follows.
+        elif self.leader.dropped_below:  # We have learned the dropped slots since: restart phase 1 after them.
             self._scout(now_s)
 
     # Leading.
@@ -474,7 +489,7 @@ class Replica:
     # Views.
 
     def _reconfigure(self, now_s: float) -> None:
-        """Propose the view that the ensemble should have, if it is another one and the last view change is complete."""
+        """Propose a stop-sign if the membership should change and the last view change is complete."""
         if self.leader.may_propose and self._epoch_sync.is_complete(self.view, now_s):
             slot, log_bytes = self.leader.next_slot, self.learner.log_bytes
             following = self.membership.following(self.view, slot, self.truncation, log_bytes, now_s)
@@ -505,7 +520,7 @@ class Replica:
     # Learning.
 
     def _hand_on(self, ready: list[Decided], now_s: float) -> None:
-        """Execute what the learner has in order, and enter the next view after each stop-sign."""
+        """Pass the ``ready`` decisions to ``outputs`` for execution, and enter the next view after each stop-sign."""
         while ready:
             self.outputs.decisions.extend(ready)
             following = following_view(ready[-1].value)
