@@ -1,7 +1,7 @@
 """Identities, addresses, TLS and the mutual handshake, by which the two ends of a connection prove who they are.
 
-Both sides prove that they know the ensemble's secret, which is never sent. No I/O, like h11: one object per side and
-connection takes payloads and returns a ``Step``. Four messages::
+Both sides prove that they know the ensemble's secret, which is never sent. Like h11, this module does no I/O: each side
+of a connection has one object, which takes payloads and returns a ``Step``. There are four messages::
 
     connector -> listener   Hello(identity, nonce)
     listener -> connector   Challenge(identity, nonce, proof)
@@ -43,7 +43,8 @@ from concoord_ray.paxos.messages import Member
 
 #: Increase it with every change to frames, handshake or messages: peers of different versions refuse each other.
 PROTOCOL_VERSION = 1
-#: Part of every proof. Development versions lacked it, so none of them passes for a release of the same number.
+#: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
+#: protocol version.
 _PROOF_DOMAIN = "concoord_ray release"
 
 #: For example "3.11": pickled code and values cannot be exchanged between Python minor versions.
@@ -73,7 +74,7 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 
 
 def checked_port(port: int) -> int:
-    """Return ``port``, or raise ValueError: uvloop would take it modulo 65536 and dial another process."""
+    """Return ``port``, or raise ValueError if it is out of range. uvloop would silently take it modulo 65536."""
     if not 0 <= port <= _MAX_PORT:
         raise ValueError(f"port {port} is not between 0 and {_MAX_PORT}")
     return port
@@ -117,7 +118,7 @@ _CERT, _KEY, _CA = "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT
 
 
 def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
-    """Return the TLS contexts for (listeners, dialers) that Ray's variables ask for, None without ``RAY_USE_TLS``.
+    """Return TLS contexts for listening and for dialing, from Ray's TLS variables. None unless ``RAY_USE_TLS`` is set.
 
     Raises ConfigurationError if TLS is asked for but a file is not named, missing or invalid.
 
@@ -125,9 +126,9 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
     ``RAY_TLS_CA_CERT`` has signed.
 
     Deliberate deviation: host names are not checked. Members move between nodes, and certificates made for Ray often do
-    not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). Checking them would stop
-    a relay that has another certificate of the same CA. The handshake stops such a relay instead: its proofs cover the
-    TLS connection (``channel_binding``), which differs on the two sides of a relay.
+    not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). Checking host names would
+    stop a relay that has another certificate of the same CA. The handshake stops such a relay instead: its proofs cover
+    the TLS connection (``channel_binding``), which differs on the two sides of a relay.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
         return None
@@ -145,8 +146,8 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
 def channel_binding(transport: asyncio.BaseTransport) -> bytes:
     """Return bytes that only the two ends of one TLS connection share; empty without TLS.
 
-    They are the client's Finished message (RFC 5929's tls-unique). RFC 8446 leaves that undefined for TLS 1.3 because
-    of resumed and re-authenticated connections; ours are neither.
+    These bytes are the TLS client's Finished message (RFC 5929's tls-unique). RFC 8446 leaves that undefined for TLS
+    1.3 because of resumed and re-authenticated connections; ours are neither.
     """
     tls = transport.get_extra_info("ssl_object")
     return b"" if tls is None else tls.get_channel_binding("tls-unique") or b""
@@ -203,7 +204,7 @@ _SENT_REFUSALS = frozenset(
 
 
 class WrongMember(ConcoordError):
-    """The listener proved to be another member than the one dialed. Ask the directory where the member is now."""
+    """A different member answered at the dialed address. Look up the wanted member's current address."""
 
     def __init__(self, expected: Member, got: Member) -> None:
         super().__init__(f"dialed {expected}, but {got} answered: ask the directory where {expected} is now.")
@@ -241,7 +242,7 @@ class Welcome(_HandshakeMessage, frozen=True, tag="concoord.welcome"):
 
 
 class Refused(_HandshakeMessage, frozen=True, tag="concoord.refused"):
-    """Either way: the handshake is refused and the connection closed. The versions are the sender's own."""
+    """Sent by either side: the handshake is refused, and the connection closes. It carries the sender's versions."""
 
     reason: RefusalReason
     protocol: int = PROTOCOL_VERSION
@@ -266,7 +267,7 @@ class Handshake(Protocol):
         """Return the payload to send first, None on the side that waits."""
 
     def receive(self, payload: bytes) -> Step:
-        """Take one payload of the peer. Never raises on what the peer sent: errors are in ``Step.error``."""
+        """Handle one payload from the peer. Invalid input never raises; it is reported in ``Step.error``."""
 
 
 class _Transcript(msgspec.Struct, frozen=True, array_like=True):
@@ -304,7 +305,7 @@ class ConnectorHandshake:
         return _encode(Hello(self._identity, self._nonce))
 
     def receive(self, payload: bytes) -> Step:
-        """Take a Challenge, then a Welcome."""
+        """Handle a payload from the listener, which must send a ``Challenge`` and then a ``Welcome``."""
         step, self._awaits = self._step(payload, self._awaits), None
         if step.error is None and step.peer is None:
             self._awaits = Welcome
@@ -350,7 +351,7 @@ class ListenerHandshake:
         """Return None: the listener waits for the Hello."""
 
     def receive(self, payload: bytes) -> Step:
-        """Take a Hello, then a Proof."""
+        """Handle a payload from the connector, which must send a ``Hello`` and then a ``Proof``."""
         step, self._awaits = self._step(payload, self._awaits), None
         if step.error is None and step.peer is None:
             self._awaits = Proof
@@ -396,7 +397,7 @@ def _proof(secret: bytes, label: str, transcript: _Transcript) -> bytes:
 
 
 def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
-    """Return why two peers cannot work together, authenticated or not; None if they can."""
+    """Return which of protocol version, Python version and ensemble differs between two peers, or None if all match."""
     if peer.protocol != own.protocol:
         return RefusalReason.PROTOCOL
     if peer.python != own.python:
@@ -409,7 +410,7 @@ def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
 def _read(
     payload: bytes, awaited: type[Hello] | type[Challenge] | type[Proof] | type[Welcome] | None
 ) -> Hello | Challenge | Proof | Welcome | Step:
-    """Return the awaited message, or the step that ends the handshake."""
+    """Decode a message of the ``awaited`` type. For any other payload, return a ``Step`` with the error."""
     if awaited is None:
         return _malformed("a payload after the end of the handshake")
     try:

@@ -1,11 +1,12 @@
 """All connections of one process: those that it dials and keeps open, and those that it has accepted.
 
-The participant names its targets and sends to members; ``Links`` chooses the connection. A dialed one is preferred to
-an accepted one, so that each direction between two members has its own.
+The participant says which members to stay connected to, and addresses its messages to members; ``Links`` chooses the
+connection. It prefers a connection that this process dialed to one that it accepted, so that each direction between two
+members has its own connection.
 
-A member keeps one connection dialed to this process. If it dials again, the earlier connection is closed: the member
-has lost that one, perhaps unnoticed here, and would not get what is sent over it. If the network delivers the two in
-the wrong order, the member finds its connection closed and dials once more.
+Each member dials at most one connection to this process. If the member dials again, the earlier connection is closed:
+the member has lost it, perhaps unnoticed by this process, and would not receive anything sent over it. If the two
+connections arrive in the wrong order, the member finds its new connection closed and dials once more.
 """
 
 from __future__ import annotations
@@ -84,8 +85,8 @@ _REFUSED_RETRY_S = 10.0
 class Dialer:
     """One connection, dialed again whenever it is lost. For the event loop's thread only.
 
-    It never looks for another address: on ``mismatch`` or ``failed`` its user finds the new one and calls
-    ``retarget``.
+    A dialer never looks for another address. When its ``mismatch`` or ``failed`` callback is called, its user must find
+    the new address and call ``retarget``.
     """
 
     def __init__(
@@ -102,9 +103,9 @@ class Dialer:
     ) -> None:
         """``expected`` is the member that must answer (None: any peer with the secret).
 
-        ``mismatch(expected, got)`` is called if another one did; ``failed(error)`` after Unauthorized or
-        ConfigurationError, which is retried only every ``_REFUSED_RETRY_S``. ``tls`` is the client context of
-        ``handshake.from_environment()``.
+        ``mismatch(expected, got)`` is called if a different member answers. ``failed(error)`` is called after
+        Unauthorized or ConfigurationError; after these errors the dialer retries only every ``_REFUSED_RETRY_S``.
+        ``tls`` is the client context of ``handshake.from_environment()``.
         """
         self.connection: Connection | None = None
         self.address: Address | None = None
@@ -132,7 +133,7 @@ class Dialer:
     def retarget(self, address: Address, expected: Member | None) -> None:
         """Change the target: drop the present connection and dial ``expected`` at ``address`` at once.
 
-        No effect if that is the target already, so it may be called with every update of a directory.
+        No effect if that is the target already, so it may be called whenever the members' addresses are updated.
         """
         if self._task is not None and (address, expected) == (self.address, self.expected):
             return
@@ -153,7 +154,7 @@ class Dialer:
             connection.close()
 
     async def wait_closed(self) -> None:
-        """Wait, after ``close``, until every connection has ended; for a few times ``CLOSE_TIMEOUT_S`` at most."""
+        """After ``close``, wait until every connection has ended, for at most three times ``CLOSE_TIMEOUT_S``."""
         if self._cancelled:
             await asyncio.wait(self._cancelled, timeout=CLOSE_TIMEOUT_S)
         try:
@@ -281,16 +282,16 @@ class LinksOwner(Protocol):
     """Callbacks of ``Links`` to its participant, on the event loop."""
 
     def link_opened(self, member: Member) -> None:
-        """Note a new connection with the member; there may be another one."""
+        """Handle a new connection with ``member``. A member may have more than one connection."""
 
     def link_received(self, member: Member, payloads: list[bytes]) -> None:
-        """Take payloads from the member."""
+        """Handle payloads received from ``member``."""
 
     def link_has_room(self, then: Callable[[], None]) -> None:
         """Run ``then``, the callback given to ``Links.when_room``, now that the member's send queue has drained."""
 
     def link_closed(self, member: Member) -> None:
-        """Note that a connection with the member was closed; there may be another one."""
+        """Handle the end of a connection with ``member``. Another connection with that member may still be open."""
 
 
 class Links(Handler):
@@ -325,9 +326,9 @@ class Links(Handler):
         return await self._listener.start(host, port)
 
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
-        """Keep connections to these members of a role and to no others of it; no effect after ``close``.
+        """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
 
-        Two incarnations of one index may be among them.
+        ``targets`` may include two incarnations with the same index.
         """
         if self._is_closing:
             return
@@ -348,7 +349,7 @@ class Links(Handler):
             dialer.retarget(address, member)
 
     def targets(self, role: Role) -> dict[Member, Address]:
-        """Return the members of a role that connections are kept to, with their addresses."""
+        """Return the members of ``role`` that this process dials, with their addresses."""
         found = {member: dialer.address for member, dialer in self._dialers.items() if member.role is role}
         return {member: address for member, address in found.items() if address is not None}
 
@@ -366,7 +367,7 @@ class Links(Handler):
         return connections is not None and connections[0].send_now(payload)
 
     def send_position(self, to: Member) -> SendPosition | None:
-        """Return the position after everything sent to a member until now; None if it is not connected."""
+        """Return a marker for the current end of the data sent to a member, or None if the member is not connected."""
         connections = self._open.get(to)
         return None if connections is None else connections[0].send_position()
 
@@ -441,7 +442,7 @@ class Links(Handler):
             self._remove(connection)
 
     def _replace_accepted(self, member: Member) -> None:
-        """Close the connections that the member had dialed before this one. The participant is told first."""
+        """Close any earlier connections that ``member`` had dialed, after reporting them to ``link_closed``."""
         for connection in [each for each in self._open.get(member, ()) if not each.dialed]:
             self._remove(connection)
             self._dismiss(connection)
@@ -487,9 +488,9 @@ class Listener:
     """Accepts connections on one socket, and authenticates their peers. ``start`` opens it, ``async with`` closes it.
 
     At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
-    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has had ``_PATIENCE_S``;
-    otherwise the new connection is. So thousands of silent connections keep nobody out. Refusals are logged at most
-    once a second, with counts, so that strangers cannot fill the disk.
+    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has run for ``_PATIENCE_S``;
+    otherwise the new connection is closed. So thousands of silent connections keep nobody out. Refusals are logged at
+    most once a second, with counts, so that strangers cannot fill the disk.
     """
 
     def __init__(
@@ -608,7 +609,7 @@ class Listener:
                 self._admit(accepted)
 
     def _has_room(self) -> bool:
-        """Return whether one more handshake may begin, after closing the oldest if it has had its time."""
+        """Return whether another handshake may begin. At the limit, close the oldest after ``_PATIENCE_S``."""
         if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
         first, since_s = next(iter(self._handshakes.items()))
@@ -672,7 +673,7 @@ class Listener:
 
 
 class _RefusalLog:
-    """Logs the first refusal at once, those of the next second in one line."""
+    """Logs refused handshakes: the first at once, and later ones as a summary at most once a second."""
 
     def __init__(self) -> None:
         self._pending: Counter[RefusalReason] = Counter()
@@ -709,7 +710,7 @@ class _RefusalLog:
 
 
 async def _bind(host: str, port: int) -> socket.socket:
-    """Return one listening socket, at the first address of ``host``, so that port 0 means one port."""
+    """Return a listening socket for the first address of ``host`` only, so that port 0 yields a single port number."""
     infos = await asyncio.get_running_loop().getaddrinfo(
         host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )

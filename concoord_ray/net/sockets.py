@@ -3,8 +3,8 @@
 Data that waits to be sent is queued in ``connection``, where urgent frames can overtake it, and not in the kernel.
 
 A process that dies closes its sockets; a node that vanishes does not. Keepalive probes detect that on an idle
-connection, ``TCP_USER_TIMEOUT`` on one with unacknowledged bytes. The latter also ends a connection whose peer reads
-nothing for ``PEER_TIMEOUT_S``: back-pressure that lasts longer counts as a dead peer.
+connection, ``TCP_USER_TIMEOUT`` on a connection with unacknowledged bytes. The latter also ends a connection whose peer
+reads nothing for ``PEER_TIMEOUT_S``: back-pressure that lasts longer counts as a dead peer.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ _BACKLOG = 1024
 #: Time without an acknowledgement by the peer's kernel (node gone, network cut) before the connection is closed.
 PEER_TIMEOUT_S = 10.0
 _KEEPALIVE_PROBES = 3
-#: Unsent bytes that the kernel buffers, beside those in flight.
+#: Limit on the bytes that the kernel buffers for a connection and has not sent yet.
 _UNSENT_BYTES = 256 << 10
 
 
 def bind(host: str, port: int, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
     """Return a socket bound to the first address that ``host`` resolves to; port 0 is any free one.
 
-    A TCP socket listens already. Raises ConfigurationError, with the reason.
+    A TCP socket is returned already listening. Raises ConfigurationError, with the reason.
     """
     try:
         infos = socket.getaddrinfo(host or None, checked_port(port), type=kind, flags=socket.AI_PASSIVE)
@@ -77,7 +77,7 @@ def is_here(host: str) -> bool:
 
 
 def tune(transport: asyncio.BaseTransport) -> None:
-    """Set the TCP options on the socket under ``transport``, as far as the system has them."""
+    """Set timeouts and low-latency options on the TCP socket of ``transport``, where the system supports them."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
@@ -108,7 +108,7 @@ def _set_if_known(sock: socket.socket, options: dict[str, int]) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-#: Timeout of a closing connection for sending its queue.
+#: How long a closing connection may take to send its queued data.
 CLOSE_TIMEOUT_S = 2.0
 
 
