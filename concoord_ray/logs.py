@@ -1,4 +1,4 @@
-"""Send the log of each of the ensemble's processes to its console, and over the network to any receiver that asks.
+"""Send each process's log messages to its console, and over the network to any receiver that asks for them.
 
 A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
@@ -40,15 +40,16 @@ _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _MAX_LINE_BYTES = 64 << 10
 _MAX_TEXT = 8 << 10
 _QUEUE_LINES = 4000
-#: Lines from the past that a new receiver gets.
+#: A new receiver first gets up to this many of the most recent lines.
 _RECENT_LINES = 500
 
-#: Time until the connection to a peer that reads nothing is closed. It may be a terminal that is paused.
+#: Time until the connection to a peer that reads nothing is closed. It is long because the peer may be a paused
+#: terminal.
 _PEER_TIMEOUT_S = 60.0
 _RECONNECT_S = (0.1, 5.0)
-#: Time for the remaining lines when the process exits.
+#: How long an exiting process waits for its queued lines to be sent.
 _FLUSH_S = 1.0
-#: After this time without a connection, the receiver of a terminal counts as gone.
+#: After this time without a connection, a ``NetworkHandler`` with ``gives_up`` removes itself.
 _GIVE_UP_S = 30.0
 
 _MAX_SENDERS = 1000
@@ -140,14 +141,14 @@ class NetworkHandler(SocketHandler):
         return super().makeSocket(timeout)
 
     def send(self, s: Any) -> None:
-        """Queue a line, or drop it if too many wait. A forked child has no sending thread."""
+        """Queue a line. Drop it if the queue is full, or in a forked child, which has no sending thread."""
         if os.getpid() == self._pid and self._lines.unfinished_tasks < _QUEUE_LINES:
             self._lines.put(s)
         else:
             self._dropped += 1
 
     def flush(self) -> None:
-        """Wait a moment for the queued lines to leave."""
+        """Wait until the queued lines have been sent, for at most ``_FLUSH_S``."""
         until_s = time.monotonic() + (_FLUSH_S if os.getpid() == self._pid else 0.0)
         while self._lines.unfinished_tasks and not (self._is_failing or self._is_closed) and time.monotonic() < until_s:
             time.sleep(0.01)
@@ -170,10 +171,10 @@ class NetworkHandler(SocketHandler):
         super().close()
 
     def _deliver(self, line: bytes) -> bool:
-        """Send a line, once the receiver is there. Return False if the handler is closed, or gives up."""
+        """Send a line, retrying until the receiver is reachable. Return False if the handler is closed or gives up."""
         began_s = time.monotonic()
         while not self._is_closed:
-            if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so this is its close.
+            if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so it has closed.
                 self.sock.close()
                 self.sock = None
             super().send(line)
@@ -201,8 +202,8 @@ class ProcessLog:
     def __init__(self, source: str, *, level: str = "", log_to: str = "") -> None:
         """Start logging. ``source`` describes this process. If ``level`` is empty, $CONCOORD_LOG_LEVEL applies.
 
-        ``log_to`` gets INFO lines even if the console does not show them. A wrong value in the environment is only
-        logged, since the process has to start.
+        The receiver at the address ``log_to`` gets INFO lines even if the console does not show them. A wrong value in
+        the environment is only logged, since the process has to start.
         """
         self._encoder = _Encoder(source)
         self._recent = _Recent(self._encoder)
@@ -225,7 +226,7 @@ class ProcessLog:
             self.send_to(log_to, logging.getLevelName(_package.level), gives_up=False)
 
     def send_to(self, where: str, level: str = "INFO", *, gives_up: bool = True) -> None:
-        """Also send the log to a ``LogReceiver``, beginning with recent lines. Repeated calls are harmless.
+        """Also send log messages to the ``LogReceiver`` at ``where``, starting with recent ones. Safe to repeat.
 
         Raises ConfigurationError for an invalid address or level.
         """
@@ -245,7 +246,7 @@ class ProcessLog:
 
 
 class LogReceiver:
-    """Receives log lines from many senders in its own thread, and calls ``handle`` there for each record.
+    """Receives log lines from many senders in its own thread, and calls ``handle`` in that thread for each record.
 
     A record is an ordinary ``logging.LogRecord`` with one more attribute, ``source``, which describes its process.
     While ``handle`` blocks nothing is read, and senders keep their lines.
@@ -284,7 +285,7 @@ class LogReceiver:
         await asyncio.sleep(0)  # Transports close in the loop's next iteration.
 
     def opened(self, sender: _Sender) -> None:
-        """Add a connection. If there are too many, close one that has not sent a log line yet."""
+        """Add a connection. If there are too many, close the oldest that has not sent a valid log line yet."""
         self._senders[sender] = None
         if len(self._senders) > _MAX_SENDERS:
             next((each for each in self._senders if not each.is_known), sender).cut()
@@ -306,7 +307,7 @@ class LogReceiver:
         return True
 
     def _tell_junk(self, last: str) -> None:
-        """Report data that is no log line: the first at once, further ones together after a while."""
+        """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""
         junk, self._junk = self._junk, 0
         self._is_junk_told = True
         self._loop.call_later(_REPORT_JUNK_EVERY_S, self._tell_more_junk)
