@@ -22,7 +22,10 @@ from concoord_ray.protocol.tags import stored
 
 @stored("CallContext")
 class CallContext:
-    """One execution of one command. ``seq`` is 0 when the ensemble itself acts, on a timer or an expiry."""
+    """The context of one execution of one command.
+
+    ``seq`` is 0 if no client sent the command, as when a timer fires or a session expires.
+    """
 
     __slots__ = ("_caller", "_owner", "argument_bytes", "effects", "may_wait", "method", "object_id", "seq", "session")
 
@@ -37,19 +40,19 @@ class CallContext:
         self.method = ""
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method is marked as one that may wait, so that cancelling the call can undo it. Otherwise an item
-        #: that the method puts into a queue stays there if the call is cancelled.
+        #: Whether the method is marked as blocking, so that cancelling the call can undo it. If it is not, an item that
+        #: the method has put into a queue stays there when the call is cancelled.
         self.may_wait = False
 
     @property
     def owner(self) -> Owner:
         """The caller of the method."""
-        if self._owner is None:  # Most calls never ask.
+        if self._owner is None:  # Most calls never need their owner.
             self._owner = Owner(self.session, self._caller)
         return self._owner
 
     def name_caller(self, name: str | None) -> None:
-        """Show the caller under this name in ``inspect()``, while it waits and while it holds what it takes now."""
+        """Set the name that ``inspect()`` shows for the caller, while this call waits and while it holds a grant."""
         if name is None:
             return
         if not isinstance(name, str):
@@ -74,10 +77,12 @@ class CallContext:
 
 @stored("now")
 def now() -> float:
-    """Return wall time in seconds since the epoch, the same on every replica and never falling; for replicated methods.
+    """Return the Unix time in seconds. Use it in replicated methods instead of ``time.time()``.
 
-    A ``@readonly`` method gets the leader's present time, even if nobody writes; such a read takes about as long as a
-    command.
+    The time is the same on every replica, and never goes backwards.
+
+    A ``@readonly`` method gets the leader's current time, even if no command has been executed lately. Such a read
+    takes about as long as a command.
     """
     return current().effects.wall_ns / 1e9
 
@@ -109,8 +114,8 @@ def executing() -> CallContext | None:
 class entered:  # noqa: N801  # Used as a function, like contextlib's own.
     """Make ``context`` the current one for a ``with`` block.
 
-    Not a ``contextlib.contextmanager``: that sets the traceback of exceptions, through whatever ``__setattr__`` a
-    user's class has.
+    This is a class because ``contextlib.contextmanager`` assigns to an exception's ``__traceback__``, which would run
+    the ``__setattr__`` of a user's exception class.
     """
 
     __slots__ = ("_context",)
@@ -136,7 +141,7 @@ class Held(NamedTuple):
     since_ns: int
     #: The fencing token, if there is one.
     token: int | None = None
-    #: Levels of an RLock, or permits of a semaphore.
+    #: How many times an RLock was acquired, or how many permits of a semaphore are held.
     depth: int = 1
 
 
@@ -154,7 +159,7 @@ class Primitive:
     no waiter would wake.
     """
 
-    #: The replicated object that created it, 0 if none did.
+    #: The id of the replicated object that created this primitive, or 0 if no object did.
     object_id = 0
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
@@ -172,7 +177,7 @@ class Primitive:
         raise TypeError(_no_copy(self))
 
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """Return the number of grants that are held, and the grants themselves, the oldest first."""
+        """Return the number of grants that are held, and a report on each grant, the oldest first."""
         return 0, ()
 
     def _wait_queues(self) -> Iterable[Waiters]:
@@ -180,7 +185,10 @@ class Primitive:
         return ()
 
     def _timed_out(self, waiter: Waiter) -> Any:
-        """Handle the timeout of a waiter that has left the queue. Returns its call's result, or PARKED to wait on."""
+        """Handle the timeout of a waiter, which has already been removed from its queue.
+
+        Return the result of the waiter's call, or ``PARKED`` if the call must keep waiting.
+        """
         return False
 
     def _gone(self, waiter: Waiter) -> None:
@@ -190,10 +198,13 @@ class Primitive:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 
     def _losing(self, scope: Scope) -> None:
-        """Wake the calls that wait for a scope to lose what it holds. The scope's own calls are still parked."""
+        """Answer the calls, such as ``Lock.lost``, that wait for this scope to lose a grant.
+
+        The scope is about to end. Its own calls are still parked.
+        """
 
     def _release_scope(self, scope: Scope) -> None:
-        """Release what the scope held. It has ended, and none of its calls waits."""
+        """Release all grants of a scope that has ended. None of the scope's calls is still waiting."""
 
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
@@ -252,14 +263,14 @@ class Waiters(Protocol):
     def __iter__(self) -> Iterator[Waiter]: ...
 
     def remove(self, waiter: Waiter) -> None:
-        """Take out a waiter from any position."""
+        """Remove a waiter, wherever it is in the queue."""
 
 
 @stored("Alarm")
 class Alarm:
     """A point in ensemble time at which ``primitive._rings`` is called, whether or not a call waits.
 
-    Set ``deadline_ns`` to None to turn it off.
+    Set ``deadline_ns`` to None to turn the alarm off.
     """
 
     __slots__ = ("deadline_ns", "primitive")
@@ -270,51 +281,54 @@ class Alarm:
 
 
 class Effects(Protocol):
-    """The things that a primitive can ask of the state machine.
+    """The services that the state machine offers to primitives.
 
-    The state machine implements them. ``ReadOnlyEffects`` does so for code that may change nothing.
+    The state machine implements this protocol. ``ReadOnlyEffects`` implements it for code that must change nothing.
     """
 
     @property
     def time_ns(self) -> int:
-        """Ensemble time. It stands still within a batch."""
+        """Ensemble time: the monotonic clock that the leader writes into the log. It is constant within a batch."""
 
     @property
     def wall_ns(self) -> int:
-        """Replicated wall time. It never falls."""
+        """The Unix time, which is the same on every replica and never goes backwards."""
 
     def changing(self) -> None:
-        """Announce that a primitive is about to change. Raises in a read."""
+        """Announce that a primitive is about to change. Raises TypeError during a read."""
 
     def random(self) -> Random:
         """Return a generator that draws the same numbers on every replica."""
 
     def next_token(self) -> int:
-        """Return a fencing token above every earlier one of the whole ensemble."""
+        """Return a fencing token that is greater than every token that the ensemble has issued before."""
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
-        """Have ``primitive._rings`` called after so many seconds of ensemble time."""
+        """Set an alarm that calls ``primitive._rings`` after ``seconds`` of ensemble time."""
 
     def parked(self, waiter: Waiter) -> None:
         """Record that the current call waits from now on."""
 
     def waits(self, waiter: Waiter) -> bool:
-        """Return whether a waiter is the one that its session lists, and not a copy made with ``pickle``."""
+        """Return whether ``waiter`` is the real record of a parked call, and not a copy made with ``pickle``."""
 
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Answer the call of a waiter that was taken out of its queue."""
 
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
-        """Record a grant: ``primitive._give_back(grant)`` undoes it if the call is cancelled in time."""
+        """Record a grant to a call.
+
+        If the call is cancelled before its reply is acknowledged, ``primitive._give_back(grant)`` undoes the grant.
+        """
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
-        """Record that the scope holds something, for ``primitive._release_scope`` when it ends."""
+        """Record that a scope holds a grant, so that ``primitive._release_scope`` is called when the scope ends."""
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
-        """Record that the scope holds nothing of the primitive any more."""
+        """Record that a scope no longer holds any grant of the primitive."""
 
     def released(self, since_ns: int) -> None:
-        """Record the end of a hold that began at this ensemble time, for metrics."""
+        """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
 
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
@@ -327,7 +341,7 @@ class Effects(Protocol):
 
 
 def _refusal(what: str) -> Callable[..., NoReturn]:
-    """Return a method for ``ReadOnlyEffects`` which raises an error that says that the code cannot do ``what``."""
+    """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``what`` names the forbidden action."""
 
     def refuse(self: ReadOnlyEffects, *_: object, **__: object) -> NoReturn:
         self._refuse(what)

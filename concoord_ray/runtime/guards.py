@@ -14,13 +14,17 @@ from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
 
-#: The most conditions that calls may wait for in one object. Guards that see no arguments are never refused.
+#: The maximum number of different ``GuardInputs`` that calls may wait for in one object. The limit never refuses a call
+#: whose guard takes no arguments of the call.
 MAX_DIFFERENT = 1_000
 
 
 @stored("GuardInputs")
 class GuardInputs(NamedTuple):
-    """A *condition* that calls wait for: everything but the object that the result of a guard depends on."""
+    """The inputs of a guard, apart from the object: the method's name and the call's arguments.
+
+    Calls with equal inputs wait for the same *condition*.
+    """
 
     method: str
     #: The call's encoded arguments; empty if the guard does not see them.
@@ -30,7 +34,10 @@ class GuardInputs(NamedTuple):
 
 @stored("GuardedCall")
 class _GuardedCall(NamedTuple):
-    """The ``note`` of a waiter in a ``GuardQueue``. ``arrival`` orders it among the waiters of all conditions."""
+    """The ``note`` of a waiter in a ``GuardQueue``.
+
+    ``arrival`` numbers all the object's guarded calls in order of arrival.
+    """
 
     arrival: int
     call: Call
@@ -52,7 +59,7 @@ def has_run(waiter: Waiter) -> bool:
 
 @stored("GuardQueue")
 class GuardQueue(Primitive):
-    """The calls that wait in one object until their ``@when`` guards are true, like the entries of Ada.
+    """The calls that wait in one object until their ``@when`` guards are true, like protected entries in Ada.
 
     A guard is a pure function of the object, and perhaps of the call's arguments. Calls with equal ``GuardInputs`` wait
     in one queue. So after a command the guard is evaluated once for each condition, however many calls wait for it.
@@ -76,7 +83,7 @@ class GuardQueue(Primitive):
         return GuardInputs(call.method, call.args, call.values) if sees_arguments else GuardInputs(call.method)
 
     def waits(self, condition: GuardInputs) -> bool:
-        """Return whether calls wait for this condition. A later call must then wait behind them."""
+        """Return whether any call already waits for this condition. A new call must then queue up behind it."""
         return condition in self._queues
 
     def park(self, call: Call, condition: GuardInputs) -> Any:
@@ -115,7 +122,10 @@ class GuardQueue(Primitive):
             self._queues.setdefault(condition, WaitQueue()).append(waiter)
 
     def take_ready(self, holds: Callable[[Call], bool]) -> Ready | None:
-        """Take out the earliest call whose guard holds, or one whose guard raises. ``holds`` evaluates a guard."""
+        """Remove and return the earliest call whose guard is true, or a call whose guard raises; else return None.
+
+        ``holds`` evaluates the guard of a call.
+        """
         best: Waiter | None = None
         for queue in self._queues.values():
             first = queue.first()
@@ -125,7 +135,7 @@ class GuardQueue(Primitive):
             try:
                 if holds(first.note.call):
                     best = first
-            except BaseException as error:  # User code: a result like any other.
+            except BaseException as error:  # The guard is user code, and its error goes to the caller.
                 if is_out_of_memory(error):
                     raise
                 return self._take(first, error)
@@ -140,5 +150,5 @@ class GuardQueue(Primitive):
         queue = self._queues.get(condition)
         if queue is not None and len(queue) == 0:
             del self._queues[condition]
-        if not self._queues:  # An empty queue must equal a new one, since snapshots leave it out.
+        if not self._queues:  # Snapshots omit an empty GuardQueue, so it must equal a new one.
             self._arrivals = 0

@@ -13,7 +13,7 @@ from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 
 
 def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspection:
-    """Return the present state of one primitive."""
+    """Return a report on the current holders and waiters of one primitive."""
     holders = tuple(map(holder_report, primitive._held()[1]))
     waiting = tuple(map(waiter_report, chain.from_iterable(primitive._wait_queues())))
     return Inspection(repr(primitive), holders, waiting, tuple(map(waiter_report, awaiting_loss)))

@@ -6,19 +6,19 @@ import re
 
 from concoord_ray.runtime.limits import is_out_of_memory
 
-#: ``id``, under a name that is not mistaken for the id of a replicated object. Users' objects and classes are told
-#: apart by identity, because comparing or hashing them may run their code.
+#: The builtin ``id``, renamed so that it is not confused with the id of a replicated object. Users' objects and classes
+#: are told apart by identity, because comparing or hashing them may run user code.
 identity = id
 
 
 def type_name(kind: type) -> str:
-    """Return module and qualified name, bypassing the metaclass; of builtins the name alone."""
+    """Return "module.QualifiedName" of a class, without running its metaclass's code. Builtins have no module part."""
     module, name = vars(type)["__module__"].__get__(kind), vars(type)["__qualname__"].__get__(kind)
     return name if module == "builtins" else f"{module if isinstance(module, str) else '?'}.{name}"
 
 
 def text_of(error: BaseException) -> str:
-    """Return an exception's text, also if its ``__str__``, which is user code, raises."""
+    """Return an exception's text, even if its ``__str__``, which is user code, raises."""
     try:
         return str(error)
     except BaseException as another:
@@ -32,5 +32,5 @@ ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 def summary_of(error: BaseException) -> str:
-    """Return type and text of an error, without memory addresses."""
+    """Return the type and the text of an error, without memory addresses."""
     return ADDRESS.sub("", f"{type(error).__name__}: {text_of(error)}")

@@ -1,4 +1,4 @@
-"""Make the limits of stack and memory act alike on all replicas.
+"""Make user code hit the recursion limit and the memory limit in the same way on all replicas.
 
 Replicas must agree on the outcome of user code, whichever process runs it. ``even_stack`` gives user code the same
 stack depth everywhere. ``is_out_of_memory`` tells a MemoryError that every replica would raise from one that only this
@@ -13,10 +13,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-#: Calls left to user code: Python's default recursion limit.
+#: The number of nested calls that user code may make. It equals Python's default recursion limit.
 DEPTH = 1000
-#: Recursion limit for pickling up to Python 3.11; later versions have a separate one. It takes some 4 MB of a thread's
-#: 8 MB of stack, so that infinite recursion in a user's ``__getattr__`` still ends in a RecursionError.
+#: The recursion limit for pickling, up to Python 3.11; later versions have a separate limit for C code. This many
+#: levels use about 4 MB of a thread's 8 MB stack, so infinite recursion in a user's ``__getattr__`` still ends in a
+#: RecursionError and not in a crash.
 PICKLE_DEPTH = 8000
 
 
@@ -59,7 +60,7 @@ _ORDINARY_BYTES = 64 << 20
 
 
 def has_memory() -> bool:
-    """Return whether this process can still allocate ordinary amounts of memory."""
+    """Return whether this process can still allocate an ordinary amount of memory (64 MB)."""
     try:
         bytearray(_ORDINARY_BYTES)
     except MemoryError:
@@ -68,9 +69,12 @@ def has_memory() -> bool:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether ``error`` means that this process has run out of memory. It must not become a call's answer then.
+    """Return whether ``error`` means that this process has run out of memory.
 
-    Other replicas may have had enough memory for the call. But if this process still has memory after a MemoryError,
-    the call must have asked for more than any machine has. Such a call fails alike on all replicas.
+    Such an error must not become the answer to a call.
+
+    Other replicas may have had enough memory for the call. But if this process can still allocate memory after a
+    MemoryError, the call must have asked for more than any machine has. That call fails in the same way on all
+    replicas.
     """
     return issubclass(type(error), MemoryError) and not has_memory()

@@ -1,4 +1,4 @@
-"""Decorators for methods of replicated classes (``readonly``, ``when``, ...), and what handles learn about methods."""
+"""Decorators for methods of replicated classes (``readonly``, ``when``, ...), and the method flags that handles use."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ OPERATORS = frozenset(
 class OnClass:
     """An attribute such as ``remote``, which ``@replicated`` adds to a class. Replicas get the class without it.
 
-    If the class has its own attribute of that name, instances and subclasses still see that one.
+    If the class has its own attribute of that name, instances and subclasses still see the class's own.
     """
 
     def __init__(self, cls: type, name: str) -> None:
@@ -48,7 +48,7 @@ class OnClass:
         return self.of_class(instance, owner)
 
     def of_class(self, instance: Any, owner: type) -> Any:
-        """Return what the attribute would be without this addition."""
+        """Return the value that the attribute would have if ``@replicated`` had not added this descriptor."""
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
             mro = instance.__mro__  # ``inspect`` passes the class as the instance.
@@ -61,7 +61,7 @@ class OnClass:
 
 
 def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a class as its author wrote them."""
+    """Return the attributes of a class as its author wrote them, without those that ``@replicated`` has added."""
     return {
         name: own
         for name, member in members.items()
@@ -70,7 +70,10 @@ def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def static(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]:
-    """Return the first class that defines an attribute, and the raw attribute; (None, None) if none does."""
+    """Return the first class in ``mro`` that defines ``name``, and the value in that class's ``__dict__``.
+
+    Return (None, None) if no class defines the name.
+    """
     for base in mro:
         for own in without_additions({name: vars(base)[name]}).values() if name in vars(base) else ():
             return base, own
@@ -98,9 +101,9 @@ def functions(obj: Any) -> Iterator[FunctionType]:
 
 
 def readonly(method: _F) -> _F:
-    """Mark a method that changes nothing: it never enters the log, and is still linearizable.
+    """Mark a method that changes nothing. Its calls bypass the log, and are still linearizable.
 
-    It runs on the leader alone, after a majority of acceptors has confirmed that it still leads. Safe to retry.
+    The method runs only on the leader, after a majority of acceptors has confirmed the leadership. A retry is safe.
     """
     if hasattr(method, _GUARD):
         raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")
@@ -109,9 +112,9 @@ def readonly(method: _F) -> _F:
 
 
 def blocking(method: _F) -> _F:
-    """Mark a method that may wait although it does not take ``_concoord_command``.
+    """Mark a method that may wait. A method with a ``_concoord_command`` parameter does not need this mark.
 
-    The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove it from the queue.
+    The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove the call from its wait queue.
     """
     setattr(method, _BLOCKING, True)
     return method
@@ -120,18 +123,19 @@ def blocking(method: _F) -> _F:
 def takes(method: _F) -> _F:
     """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
 
-    Nobody else can have what the call takes. So dropping the ``ObjectRef`` of an unfinished call cancels the call, as
-    ``ray.cancel`` does. Calls of other methods go on when their refs are dropped, as calls of a Ray actor do.
+    If the caller never sees the result, whatever the call took is lost to all other callers. So dropping the
+    ``ObjectRef`` of an unfinished call cancels the call, as ``ray.cancel`` does. Calls of other methods go on when
+    their refs are dropped, as calls of a Ray actor do.
     """
     setattr(method, _TAKES, True)
     return blocking(method)
 
 
 def gives_back(method: _F) -> _F:
-    """Mark a method that gives back what its caller took, such as ``release``. It must not wait.
+    """Mark a method that gives back a grant, such as ``release``. The method must not wait.
 
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
-    Ctrl-C or lack of a leader cancels it. It is executed once. Do not call it again after OutcomeUnknown.
+    Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
     """
     setattr(method, _GIVES_BACK, True)
     return method
@@ -140,14 +144,14 @@ def gives_back(method: _F) -> _F:
 def awaits_loss(method: _F) -> _F:
     """Mark a blocking method that returns True once its caller has lost something, such as a lock.
 
-    A client that cannot keep its lease returns True by itself, since the ensemble cannot reach it any more.
+    If a client cannot renew its lease, it returns True to the caller itself, because no reply can reach it any more.
     """
     setattr(method, _AWAITS_LOSS, True)
     return blocking(method)
 
 
 def in_caller(method: _F) -> _F:
-    """Mark a method that a handle carries out in the caller's process, by calling other methods of the object.
+    """Mark a method that the handle implements in the caller's process, by calling other methods of the object.
 
     The implementation is in ``client.blocks.IN_CALLER``. The marked method itself raises ``OnlyByHandle``.
     """
@@ -156,11 +160,11 @@ def in_caller(method: _F) -> _F:
 
 
 class OnlyByHandle(TypeError):
-    """Raised by a method that only handles offer, since it runs in the caller's process."""
+    """Raised when an ``@in_caller`` method is called on the object itself instead of on its handle."""
 
 
 class Block(Protocol[_T_co]):
-    """A context manager for ``with`` and ``async with`` that takes something on entry and gives it back on exit."""
+    """A context manager for ``with`` and ``async with`` that acquires on entering and releases on leaving."""
 
     def __enter__(self) -> _T_co: ...
 
@@ -174,8 +178,8 @@ class Block(Protocol[_T_co]):
 def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
     """Mark a method whose calls wait until ``guard(self)`` is true, like a protected entry in Ada.
 
-    ``guard`` is a pure function of the object. A call that finds it false is parked, and runs, in order of arrival,
-    when the guard holds after some other call. If the guard raises, so does the call. Limit the waiting with
+    ``guard`` is a pure function of the object. If the guard is false, the call is parked. When another call makes the
+    guard true, the parked calls run in order of arrival. If the guard raises, so does the call. Limit the waiting with
     ``handle.method.options(timeout=...)``.
 
     A guard may also see arguments of the call, by naming them: ``@when(lambda self, n: len(self.items) >= n)`` above
@@ -200,7 +204,8 @@ class Guard(NamedTuple):
     """The guard of one method, and which arguments of a call it sees."""
 
     function: Callable[..., Any]
-    #: The names of the arguments that the guard sees. None if it takes all of them, as the caller gave them.
+    #: The names of the arguments that the guard sees. None if the guard has ``*args`` or ``**kwargs``, and so gets all
+    #: arguments as the caller passed them.
     wanted: tuple[str, ...] | None
     #: The method's positional parameters in order, and its defaults.
     parameters: tuple[str, ...]
@@ -271,7 +276,8 @@ def guard_of(method: Callable[..., Any]) -> Guard:
 def method_flags(cls: type) -> dict[str, int]:
     """Return the flags of a class's public methods, properties and ``OPERATORS``, by name.
 
-    A class with ``acquire`` and ``release`` is treated as a lock, so these need no marks.
+    A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@takes`` or
+    ``@gives_back``.
     """
     methods: dict[str, int] = {}
     for name in dir(cls):
@@ -313,7 +319,7 @@ def method_flags(cls: type) -> dict[str, int]:
 
 
 def check_names(cls: type, methods: Mapping[str, int]) -> None:
-    """Raise ConfigurationError for a method that handles would hide behind an attribute of their own."""
+    """Raise ConfigurationError if a method has the name of a handle's own attribute, and so could not be called."""
     for name, flags in methods.items():
         if (name == "name" or name.startswith("concoord_")) and not flags & MethodFlag.PROPERTY:
             raise ConfigurationError(
@@ -332,7 +338,7 @@ def own_attribute(cls: type, name: str) -> Any:
 
 
 def getter(attribute: Any) -> Any:
-    """Return the method behind a property, or the attribute itself if it is no property."""
+    """Return the method behind a property, or the attribute itself if it is not a property."""
     if isinstance(attribute, cached_property):
         return attribute.func
     return attribute.fget if isinstance(attribute, property) else attribute

@@ -10,7 +10,7 @@ from typing import Any
 from concoord_ray.protocol.commands import Help, Parameter
 from concoord_ray.runtime.methods import COMMAND, getter, own_attribute
 
-#: Longest docstring that is kept: it travels with every handle.
+#: Docstrings are cut to this length, because they are sent with every handle.
 _DOC_CHARACTERS = 2_000
 
 
@@ -85,7 +85,7 @@ def _as_is(code: str) -> Any:
 
 
 def _read(default: str) -> Any:
-    """Return the value of a default that is a literal; else an object whose repr is the source text."""
+    """Parse the source text of a default. Return its value if it is a literal, else an object that prints as it."""
     try:
         return ast.literal_eval(default) if default else inspect.Signature.empty
     except (ValueError, SyntaxError, MemoryError, RecursionError):

@@ -1,4 +1,4 @@
-"""``call_later``: let a replicated object act at a later time, without a caller, as alarms do in Durable Objects."""
+"""``call_later``: let a replicated object act later, without a caller, like Cloudflare's Durable Object alarms."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Timer(Primitive):
         return self._alarm.deadline_ns is not None
 
     def cancel(self) -> None:
-        """Keep the callback from running. No effect if it has run."""
+        """Prevent the callback from running. This has no effect if the callback has already run."""
         current().effects.changing()
         self._alarm.deadline_ns = None
 
@@ -58,11 +58,13 @@ class Timer(Primitive):
 
 @stored("call_later")
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
-    """Run ``callback(*args)`` once, after ``seconds``; for replicated methods. Usually it is a method of ``self``.
+    """Run ``callback(*args)`` once, after ``seconds``.
 
-    The callback runs in the log like a call, whichever members have died meanwhile. Afterwards ``@when`` guards are
-    evaluated again. The callback never runs early, and the time in which the whole ensemble was stopped is not counted.
-    If the callback is a method of an object that was deleted, it does not run.
+    Call this function from a replicated method. The callback is usually a method of ``self``.
+
+    Every replica runs the callback in the same slot, like a call, even if members have failed in the meantime.
+    Afterwards ``@when`` guards are evaluated again. The callback never runs early, and the time in which the whole
+    ensemble was stopped is not counted. If the callback is a method of an object that was deleted, it does not run.
 
     The callback has no caller, so it cannot wait. If it raises, its changes are undone and the object is quarantined.
     After ``concoord.upgrade`` the callback runs again: a method with its new code, and a lambda with its old code.

@@ -1,4 +1,4 @@
-"""``Typed`` and ``@method``, with which mypy and pyright check handles. Both do nothing at run time.
+"""``Typed`` and ``@method`` let mypy and pyright check calls on handles. Neither does anything at run time.
 
 Python's types cannot derive a handle's methods from a class, and mypy ignores what a class decorator returns. So to
 type checkers a handle is an instance of the class itself, whose marked methods have ``remote`` and ``aio``.
@@ -28,21 +28,21 @@ T_co = TypeVar("T_co", covariant=True)
 class Options(TypedDict, total=False):
     """The options of ``@replicated(...)`` and ``.options(...)``.
 
-    Ray's other options are accepted if a replicated object does what they are for anyway, as with ``max_restarts``. The
-    rest raise ConfigurationError, which says what to write instead.
+    Ray's other options are accepted if they ask for something that a replicated object does anyway, such as
+    ``max_restarts``. All remaining options raise ConfigurationError, which says what to write instead.
     """
 
-    #: The name by which ``concoord.get`` finds the object, which then exists until it is deleted. Without a name it
-    #: exists until no process can reach it any more, as Ray's actors do.
+    #: The name by which ``concoord.get`` finds the object. A named object exists until it is deleted. An unnamed object
+    #: exists until no process can reach it any more, like a Ray actor.
     name: str | None
-    #: Makes the full name "namespace/name". By default there is none, whatever the job's Ray namespace is.
+    #: Makes the full name "namespace/name". By default there is no namespace, whatever the job's Ray namespace is.
     namespace: str | None
-    #: Use the object of that name if there is one, and leave it as it is. A warning says if it has another version of
-    #: this class, or was created with other arguments. If it is of another class, ObjectExists is raised.
+    #: If an object of that name exists, use it unchanged. A warning is issued if the object has another version of this
+    #: class, or was created with other arguments. If it has a different class, ObjectExists is raised.
     get_if_exists: bool
     #: "detached" keeps even an object without a name until it is deleted.
     lifetime: Literal["detached", "non_detached"] | None
-    #: The ensemble that has the object.
+    #: The name of the ensemble that hosts the object.
     ensemble: str | None
 
 
@@ -90,12 +90,12 @@ class Typed:
 
 
 class _AnyMethod(Protocol):
-    """The members of a ``Method`` that do not depend on its signature."""
+    """The attributes of a ``Method`` that do not depend on its signature."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Self: ...
 
     def options(self, *, timeout: float | None = None, **of_ray: Any) -> Self:
-        """Return this method with a limit, in seconds, on the time to the reply."""
+        """Return this method with a ``timeout``: how many seconds its calls wait for their reply."""
         ...
 
 
@@ -152,5 +152,5 @@ class MethodWithDefault(_AnyMethod, Protocol[K_contra, T]):
 
 
 def method_with_default(function: Callable[[Any, K_contra, T | None], T | None]) -> MethodWithDefault[K_contra, T]:
-    """Do the same as ``method`` for a method like ``dict.get``. Overloads cannot pass through ``method``."""
+    """Do the same as ``method`` for a method like ``dict.get``. ``method`` would lose the overloads."""
     return function  # type: ignore[return-value]

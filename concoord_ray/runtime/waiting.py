@@ -5,7 +5,8 @@ command (a release, a notify, a timer, the end of a session) takes the waiter ou
 
 Invariants:
 
-- A waiter is in exactly one queue, or in each queue of one ``SeveralQueues``. Its session lists it under its seq.
+- A waiter is in exactly one queue, or in each queue of one ``SeveralQueues``. The call's session also lists the waiter,
+  by the call's seq.
 - When the waiting ends (by a wake-up, timeout, cancellation, expiry or deletion), the waiter leaves its queue and its
   session at once. So nothing is granted to a call that has gone.
 - Queues are in order of arrival in the log, so every replica wakes the same waiter.
@@ -35,7 +36,7 @@ PARKED: Final = Parked.PARKED
 
 
 class Raised(NamedTuple):
-    """A result for a waiting call that makes it raise ``error`` in its caller."""
+    """A result for a parked call: instead of returning a value, the call raises ``error`` in its caller."""
 
     error: BaseException
 
@@ -59,7 +60,10 @@ class WaitQueue:
         return reversed(self._waiters.values())
 
     def park(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
-        """Park the current call. Its method must return this result. ``timeout_s`` counts in ensemble time."""
+        """Park the current call, and return ``PARKED``, which the call's method must return too.
+
+        ``timeout_s`` counts in ensemble time.
+        """
         context = current()
         now_ns = context.effects.time_ns
         # The deadline must be in the future. The present time is in the log already, so the leader would propose no new
@@ -80,7 +84,10 @@ class WaitQueue:
         return next(iter(self._waiters.values()), None)
 
     def turn(self) -> Waiter | None:
-        """Return the waiter whose turn it is, or None. Drop copies of waiters that were made with ``pickle``."""
+        """Return the first real waiter without removing it, or None if no call waits.
+
+        A queue that was copied with ``pickle`` contains copies of waiters. Such copies are dropped from the front.
+        """
         if not self._waiters:
             return None
         while (waiter := self.first()) is not None and not current().effects.waits(waiter):
@@ -95,7 +102,7 @@ class WaitQueue:
         return waiter
 
     def remove(self, waiter: Waiter) -> None:
-        """Take out a waiter from any position."""
+        """Remove a waiter, wherever it is in the queue."""
         del self._waiters[waiter.session, waiter.seq]
 
     @staticmethod
@@ -106,7 +113,7 @@ class WaitQueue:
 
 @stored("SeveralQueues")
 class SeveralQueues(WaitQueue):
-    """Several queues as one: a call that is parked here is in each of them, and leaves all at once."""
+    """A combination of wait queues. A call that is parked here waits in every queue, and leaves them all at once."""
 
     __slots__ = ("_queues",)
 
