@@ -22,7 +22,10 @@ def _find_shipped() -> dict[str, type]:
 
 
 def _subclass(plain: type) -> type:
-    """Return an empty subclass for ``api.shipped`` to decorate, since a decorated class refuses ``Lock()``."""
+    """Return an empty subclass for ``api.shipped`` to decorate with ``@replicated``.
+
+    The plain class must stay undecorated, because a decorated class cannot be instantiated directly, as in ``Lock()``.
+    """
     tagged = reduce_tagged(plain)
     if tagged is None:
         raise TypeError(f'{plain.__name__} is stored in snapshots: put @stored("{plain.__name__}") above its class.')
@@ -37,7 +40,7 @@ def _subclass(plain: type) -> type:
 
 #: The plain classes, by their public names.
 PLAIN = _find_shipped()
-#: The subclass of each plain class. They are made here because executors need them too.
+#: The subclass of each plain class. The subclasses are made in this module because executors need them too.
 SUBCLASSES = {plain: _subclass(plain) for plain in dict.fromkeys(PLAIN.values())}
 
 __all__ = sorted(PLAIN)  # noqa: PLE0605

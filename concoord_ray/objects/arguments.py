@@ -48,7 +48,11 @@ def queue_timeout_s(block: bool, timeout: float | None) -> float | None:
 
 
 def _refuse_none(blocking: bool | None) -> None:
-    """Refuse a ``_concoord_command`` that was None: it has landed in ``blocking``, and the call would not wait."""
+    """Raise TypeError if ``blocking`` is None.
+
+    This happens when a method calls ``lock.acquire(_concoord_command)`` and its ``_concoord_command`` is None. The None
+    would be taken for ``blocking=False``, and the call would silently not wait.
+    """
     if blocking is None:
         raise TypeError(
             "whether to block must be True or False, not None. If this is _concoord_command, leave it out: it is not "

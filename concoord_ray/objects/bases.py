@@ -1,8 +1,8 @@
 """The base classes of the shipped objects.
 
-One class serves in two ways. ``concoord.Lock.remote()`` creates a replicated object of it. And a user's class can hold
-an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call has to wait there, the
-primitive's method returns ``PARKED``, which the user's method must return too.
+Each class can be used in two ways. First, ``concoord.Lock.remote()`` creates a replicated object of the class. Second,
+a user's class can keep an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call
+has to wait in such an instance, the primitive's method returns ``PARKED``, which the user's method must return too.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class NoSuchMethod:
-    """The type of a misspelled method of a shipped object, as type checkers name it in their errors."""
+    """The type that type checkers give to a misspelled method of a shipped object. It appears in their errors."""
 
 
 class Shipped(Typed):
@@ -36,7 +36,7 @@ class Shipped(Typed):
 
         @property
         def name(self) -> str | None:
-            """A handle has the object's name for ``concoord.get``; None if the object has none."""
+            """The name by which ``concoord.get`` finds the object, or None if it has no name. Only handles have it."""
             ...
 
         def __getattr__(self, name: str) -> NoSuchMethod: ...
@@ -45,7 +45,7 @@ class Shipped(Typed):
 class ShippedContainer(Shipped):
     """Base of the generic objects, whose constructor arguments are not type-checked.
 
-    With the signatures of ``Typed``, mypy would not take ``Queue.remote()`` for a ``Queue[Any]``.
+    With the signatures of ``Typed``, mypy would not infer the type ``Queue[Any]`` for ``Queue.remote()``.
     """
 
     if TYPE_CHECKING:
@@ -67,7 +67,10 @@ class ShippedContainer(Shipped):
 
 
 class Enterable(Generic[T]):
-    """Tells type checkers that ``with handle`` gives a ``T``. Any handle with ``acquire`` and ``release`` does."""
+    """Tells type checkers that ``with handle`` gives a ``T``.
+
+    At run time, every handle that has ``acquire`` and ``release`` supports ``with``.
+    """
 
     if TYPE_CHECKING:
 
@@ -83,8 +86,8 @@ class Enterable(Generic[T]):
 def ignoring_command(function: _F) -> _F:
     """Let a method accept ``_concoord_command``, in any position or as a keyword, and ignore it.
 
-    Objects that were written for ConCoord pass it on, as in ``self.semaphore.acquire(_concoord_command)``. Primitives
-    do not need it: they ask ``current()``.
+    Objects that were written for ConCoord pass this argument to primitives, as in
+    ``self.semaphore.acquire(_concoord_command)``. Primitives do not need it: they call ``current()``.
     """
 
     @functools.wraps(function)
@@ -100,7 +103,7 @@ def ignoring_command(function: _F) -> _F:
 
 
 def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
-    """Make a read-only property, as ``threading`` has for ``barrier.parties``. Handles offer it as a method."""
+    """Make a read-only property, like ``threading.Barrier.parties``. On a handle, it is called like a method."""
     return cast("TypedMethod[[], T]", property(readonly(getter)))
 
 
@@ -118,7 +121,7 @@ class ShippedPrimitive(Primitive, Shipped):
     @method
     @readonly
     def inspect(self) -> Inspection:
-        """Return who holds something of this object, since when, and who waits."""
+        """Return a report on the callers that hold a grant of this object, and on the calls that wait in it."""
         return inspect(self)
 
     def _shown_name(self) -> str:

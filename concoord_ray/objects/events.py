@@ -1,13 +1,13 @@
-"""Events, latches and barriers: calls wait in them until something has happened, and nobody holds anything.
+"""Events, latches and barriers: primitives in which calls wait for a signal, and which have no holders.
 
 Waiters are woken in order of arrival.
 
 **Event, CountDownLatch.** No call waits while the event is set, or while the latch's count is zero.
 
-**Barrier.** Fewer than ``parties`` calls wait. The last party empties the barrier within its own command, so no call
-of the next round mixes with this one. A waiter that times out breaks the barrier for all. A broken barrier has no
+**Barrier.** Fewer than ``parties`` calls wait at any time. The call of the last party wakes all waiters in one command,
+so the calls of two rounds never mix. A waiter that times out breaks the barrier for all. A broken barrier has no
 waiters until it is reset. Deviation from ``threading``: a waiter that is cancelled, or whose process ends, does not
-break the barrier (as in ``asyncio.Barrier``), and another caller can come in its stead.
+break the barrier (as in ``asyncio.Barrier``), and another caller can take its place.
 """
 
 from __future__ import annotations
@@ -146,7 +146,8 @@ def _checked_count(count: int) -> int:
 class Barrier(ShippedPrimitive):
     """A reusable barrier for ``parties`` callers. ``timeout`` is the default of ``wait``, in seconds.
 
-    It has no ``action`` as in ``threading``. Instead, the caller that gets 0 from ``wait`` can run the action.
+    Unlike ``threading.Barrier``, it has no ``action``. Instead, the caller that gets 0 from ``wait`` can run the
+    action.
     """
 
     def __init__(self, parties: int, timeout: float | None = None) -> None:
@@ -169,9 +170,9 @@ class Barrier(ShippedPrimitive):
         """Wait until all parties have called. Return a different number to each, from 0 to ``parties`` - 1.
 
         Raises ``threading.BrokenBarrierError`` if the barrier is broken, or is broken or reset meanwhile. A wait that
-        times out breaks it for all. A wait that is cancelled, or whose process ends, leaves the barrier intact, with
-        one waiter fewer. If all parties had called by then, the others have continued, and that wait's number is
-        unused.
+        times out breaks the barrier for all callers. A wait that is cancelled, or whose process ends, leaves the
+        barrier intact, with one waiter fewer. If all parties had already called, the other calls have returned, and no
+        caller gets the number of the cancelled wait.
         """
         timeout_s = wait_timeout_s(self._timeout if timeout is None else timeout)
         if self._broken:
@@ -189,7 +190,7 @@ class Barrier(ShippedPrimitive):
 
     @method
     def reset(self) -> None:
-        """Reset the barrier to its first state. Waiting calls raise BrokenBarrierError."""
+        """Reset the barrier to its initial state. Waiting calls raise BrokenBarrierError."""
         self._fail_waiters()
         self._broken = False
 

@@ -1,7 +1,8 @@
 """The recent changes of an object, and the calls that wait for the next change. It is modelled on etcd's watch.
 
-Invariants: versions count up from 1 without gaps; the changes from version 1 on add up to the object's contents; a
-reader gets every change after its version, or ``HistoryLost``; the changes of the latest write are never dropped.
+Invariants: Versions count up from 1 without gaps. Applying all changes from version 1 onwards gives the object's
+contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest write are
+never dropped.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _DEFAULT_WRITES = 1000
-#: The most bytes of a history. The size of a write is that of its arguments in the log, on which all replicas agree,
-#: plus ``_CHANGE_BYTES`` for each of its changes.
+#: The maximum size of a history. A write counts as the size of its arguments in the log, on which all replicas agree,
+#: plus ``_CHANGE_BYTES`` for each change that it made.
 _MAX_BYTES = 32 << 20
 _CHANGE_BYTES = 200
 _CHANGES_PER_REPLY = 100
@@ -73,7 +74,10 @@ class History(Primitive):
             self._queue.wake(waiter, [change])
 
     def trim(self) -> None:
-        """Drop the oldest writes that are beyond the bounds."""
+        """Drop the oldest writes until the history is within ``max_writes`` and ``_MAX_BYTES``.
+
+        The latest write is always kept.
+        """
         while len(self._writes) > 1 and (
             len(self._writes) > self.max_writes or self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
         ):
@@ -83,7 +87,7 @@ class History(Primitive):
                 del self._changes[self.version - len(self._changes) + 1]
 
     def protect_latest(self) -> None:
-        """Keep a copy of the latest value, which is about to be changed in place."""
+        """Replace the value in the latest change by a copy, because the object is about to modify it in place."""
         latest = self._changes[self.version]
         self._changes[self.version] = replace(latest, value=current().effects.copy(self.object_id, latest.value))
 
@@ -114,26 +118,32 @@ class History(Primitive):
 
 
 class Watchable(ShippedContainer, Generic[K, V]):
-    """Base of objects that can be watched. The first call of one of these methods starts the object's history."""
+    """Base of objects that can be watched.
+
+    The object starts to record its changes when one of the public methods below is first called.
+    """
 
     _history: History | None = None
 
     @method
     @in_caller
     def watch(self, after: int | None = None, *, timeout: float | None = None) -> Watch[K, V]:
-        """Return an iterator, for ``for`` and ``async for``, over the changes from now on, or ``after`` a version.
+        """Return an iterator over the object's changes, starting now or after the version ``after``.
 
-        It yields each ``Change`` once and in order, across changes of leader. It raises HistoryLost if the next one is
-        no longer kept, and CallTimeout after ``timeout`` seconds without one. After an error the iterator is
-        where it was, so a retry is safe. An object's history begins when it is first watched, with one change for each
-        value that the object has then.
+        The iterator works with ``for`` and ``async for``. It yields each ``Change`` once and in order, even if the
+        leader changes. It raises HistoryLost if the next change is no longer kept, and CallTimeout after ``timeout``
+        seconds without a change. An error does not advance the iterator, so a retry is safe. An object's history begins
+        when it is first watched, with one change for each value that the object has then.
         """
         raise OnlyByHandle
 
     @method
     @blocking
     def changes(self, after: int, timeout: float | None = None) -> list[Change[K, V]]:
-        """Wait for changes ``after`` a version, and return up to 100; an empty list after ``timeout`` seconds."""
+        """Wait for changes after the version ``after``, and return up to 100 of them.
+
+        Return an empty list if there is no change within ``timeout`` seconds.
+        """
         return self._watched().after(whole_number(after, "after"), wait_timeout_s(timeout))
 
     @method

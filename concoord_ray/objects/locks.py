@@ -3,28 +3,30 @@
 All of them serve their calls first come, first served. A lock is released when its holder's process or Ray task ends.
 The holder is an *owner*: one thread or asyncio task, within one process and Ray task (``protocol.owners``).
 
-A lock cannot stop a holder that was paused from writing after it has lost the lock. So each grant has a fencing token.
-Pass the token to whatever the lock protects, and refuse older tokens there.
+A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
+token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
 
 **Lock, RLock.** At most one owner holds a lock at a time. Each grant has a token above all earlier ones of the whole
 ensemble. No call waits for a free lock, unless it also waits for other locks that are not free. Calls of ``lost`` are
-answered before the next grant. On request a lock lingers: it stays taken for some time after its holder has ended (the
-lock-delay of Chubby and Consul). Meanwhile only a caller with the holder's name gets it, which is meant for the same
-program, started again.
+answered before the next grant. With the option ``linger``, a lock stays taken for some time after its holder has ended
+(the lock-delay of Chubby and Consul). During that time only a caller with the holder's name can get the lock. This lets
+a restarted program take its lock back.
 
-**DMultiLock.** A call is in the queue of each of its locks, and gets all of them in the command that frees the last.
-Until then it reserves none: a lock that becomes free alone goes to the next call that can proceed. So such a call is
-never part of a deadlock, whatever others hold or wait for. The price is that others may overtake it.
+**DMultiLock.** A call waits in the queue of each of its locks, and gets all the locks in the command that frees the
+last one. Until then the call reserves no lock: a single lock that becomes free goes to the next call that can proceed.
+So such a call is never part of a deadlock, whatever other callers hold or wait for. The price is that later calls may
+overtake it.
 
-**Condition.** ``wait`` releases the lock, whatever its depth, and waits in the condition's queue. A notification, or
-the timeout, moves the waiter to the lock's queue, and its call is answered when it has the lock again. Deviation from
-``threading``: a wait that is cancelled, or whose process ends, does not take the lock again, since nobody would release
-the lock. If that wait had been notified, the notification goes to the next waiter, so no notification is lost.
+**Condition.** ``wait`` releases the lock, however many times it was acquired, and waits in the condition's queue. A
+notification, or the timeout, moves the waiter to the lock's queue, and its call is answered when it has the lock again.
+Deviation from ``threading``: a wait that is cancelled, or whose process ends, does not take the lock again, since
+nobody would release the lock. If that wait had been notified, the notification goes to the next waiter, so no
+notification is lost.
 
 **RWLock.** Many readers hold the lock, or one writer. New calls queue behind waiting ones, so that neither side
-starves. The first call in the queue never waits if it could have the lock. An owner that holds the lock, or waits for
-it, cannot ask for it again. Two reads of one owner would share one hold, and the first release, or the cancellation of
-either call, would end it for both. A writer that asked again would wait for itself.
+starves. The first call in the queue gets the lock as soon as it can. An owner that holds the lock, or waits for it,
+cannot ask for it again. If it could, two read acquires of one owner would share one grant, and the first release, or
+the cancellation of either call, would end the grant for both. A writer that asked again would wait for itself.
 """
 
 from __future__ import annotations
@@ -72,8 +74,8 @@ class _LockRequest(NamedTuple):
     #: Whether the result is the grant's token instead of True.
     fenced: bool = False
     depth: int = 1
-    #: These two are for a ``Condition.wait`` that needs its lock again: the result of the wait, and the token that its
-    #: caller got from ``acquire``.
+    #: ``result`` and ``known_token`` are for a ``Condition.wait`` that needs its lock again. They are the result of the
+    #: wait, and the token that the caller got from ``acquire``.
     result: bool = True
     known_token: int | None = None
     #: How long the lock stays taken after its holder has ended.
@@ -87,7 +89,7 @@ _REQUEST, _FENCED_REQUEST = _LockRequest(), _LockRequest(fenced=True)
 
 @stored("LockGrant")
 class _LockGrant(NamedTuple):
-    """The record of a grant, by which it is undone if its call is cancelled."""
+    """The data needed to undo a grant if its call is cancelled."""
 
     token: int
     depth: int
@@ -128,11 +130,13 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def acquire(
         self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, linger: float = 0.0
     ) -> bool:
-        """Acquire the lock. Return True, or False if it is not free, or not within ``timeout`` seconds.
+        """Acquire the lock and return True.
+
+        Return False if the lock does not become free within ``timeout`` seconds, or at once if ``blocking`` is False.
 
         ``inspect()`` shows the caller by its ``name``. With ``linger``, the lock stays taken for that many seconds
-        after the caller's process or Ray task has ended without releasing it. Meanwhile only a caller of the same
-        ``name`` gets it, at once and with a new token. That is meant for the same program, started again.
+        after the caller's process or Ray task has ended without releasing it. During that time only a caller with the
+        same ``name`` can get the lock, at once and with a new token. This lets a restarted program take its lock back.
         """
         current().name_caller(name)
         request = _REQUEST if linger == 0.0 else _LockRequest(linger_s=wait_timeout_s(linger) or 0.0)
@@ -162,7 +166,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @gives_back
     def release(self, token: int | None = None) -> None:
-        """Release the lock. Raises RuntimeError if it is not locked, or if ``token`` is not the present grant's."""
+        """Release the lock. Raises RuntimeError if it is not locked, or if ``token`` is not the current token."""
         self._leave(token)
         self._admit()
 
@@ -175,10 +179,11 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @awaits_loss
     def lost(self, token: int | None = None) -> bool:
-        """Wait until a grant ends: the one with this ``token``, or by default the present one of the caller's process.
+        """Wait until the grant with this ``token`` ends. The default is the grant that the caller's process holds now.
 
-        Return True if it was taken away (its session expired, its Ray task ended, ``force_release``), or if this
-        process cannot keep its lease; False if it was released. Raises RuntimeError if there is no such grant.
+        Return True if the lock was taken away (by the expiry of the holder's session, the end of its Ray task, or
+        ``force_release``), or if this process cannot renew its lease. Return False if the lock was released normally.
+        Raises RuntimeError if there is no such grant.
         """
         mine = self._holder is not None and self._holder.session == current().session
         if self._holder is None or not (mine if token is None else self._is_current(token)):
@@ -187,7 +192,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     def force_release(self) -> bool:
-        """Release the lock for its holder, whose token is stale from then on. Return False if nobody holds it."""
+        """Take the lock away from its holder, whose token becomes stale. Return False if the lock is not held."""
         if self._holder is None:
             return False
         effects = current().effects
@@ -202,7 +207,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Return who holds the lock, since when and with which token, and who waits."""
         return inspect(self, self._watchers)
 
-    # ``MultiLock`` calls these on the first of its locks.
+    # ``MultiLock`` calls the following methods on the first of its locks.
 
     @method
     @takes
@@ -215,7 +220,11 @@ class Lock(ShippedPrimitive, Enterable[int]):
         *,
         name: str | None = None,
     ) -> int:
-        """Acquire this lock and the others, all or none. Return one token for all (True if not ``fenced``), or 0."""
+        """Acquire this lock and the locks in ``others``: either all of them or none.
+
+        Return one fencing token for all the locks, or True if ``fenced`` is False. If the locks were not granted,
+        return 0 or False.
+        """
         current().name_caller(name)
         locks = DMultiLock([self, *others])
         return (locks.acquire_fenced if fenced else locks.acquire)(blocking=blocking, timeout=timeout)
@@ -223,7 +232,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @gives_back
     def release_all(self, others: Iterable[Any], token: int | None = None) -> None:
-        """Release this lock and the others. If one was not held any more, release the others and raise RuntimeError."""
+        """Release this lock and the locks in ``others``.
+
+        If some of the locks are no longer held, release the rest and then raise RuntimeError.
+        """
         DMultiLock([self, *others]).release(token=token)
 
     # Steps that ``DMultiLock`` applies to each of its locks.
@@ -244,7 +256,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
                 self._end_grant(taken=False)
 
     def _admit(self) -> bool:
-        """Grant the lock, if it is free, to the next call that can have it. Return whether there was one."""
+        """Grant the lock, if it is free, to the next call that can have it. Return whether it was granted."""
         waiter = self._next_waiter() if self._holder is None else None
         if waiter is None or any(lock._next_waiter() is not waiter for lock in waiter.note.locks):
             return False
@@ -252,7 +264,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return True
 
     def _next_waiter(self) -> Waiter | None:
-        """Return the first call in the queue that waits for no lock that is held."""
+        """Return the first call in the queue, skipping multi-lock calls that also need a lock that is still held."""
         first = self._queue.turn()
         if first is None or not first.note.locks:
             return first
@@ -291,7 +303,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return self._holder == owner
 
     def _give_up(self) -> _LockRequest:
-        """Release the lock, whatever its depth. Return the request by which its holder gets it again as it was."""
+        """Release the lock completely, even if it was acquired several times.
+
+        Return a request that gives the lock back to the same holder, with the same count and options.
+        """
         known = self._token if self._known_token is None else self._known_token
         request = _LockRequest(depth=self._depth, known_token=known, linger_s=self._linger_s)
         self._free(taken=False)
@@ -361,7 +376,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @override
     def _rings(self, alarm: Alarm) -> None:
-        """Free the lock, which has lingered long enough."""
+        """Free the lock when its ``linger`` time is over."""
         self._free(taken=True)
 
     def _end_grant(self, *, taken: bool) -> None:
@@ -387,7 +402,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return owner.label is not None and owner.label == self._holder.label and not request.locks
 
     def _admit_others_of(self, waiter: Waiter) -> None:
-        """Do nothing: other calls of the waiter's owner keep waiting. Only an RLock grants them too."""
+        """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's owner."""
 
     def _is_current(self, token: int) -> bool:
         return token in (self._token, self._known_token)
@@ -421,8 +436,8 @@ class RLock(Lock):
 
     def __init__(self) -> None:
         super().__init__()
-        #: The number of waiting acquires of each owner. When the first is granted, so are the others: otherwise the
-        #: owner would wait for itself.
+        #: The number of waiting ``acquire`` calls of each owner. When an owner's first call is granted, its other calls
+        #: are granted too. Otherwise the owner would wait for itself.
         self._acquires: dict[Owner, int] = {}
 
     def __repr__(self) -> str:
@@ -441,7 +456,7 @@ class RLock(Lock):
 
     @override
     def _leave(self, token: int | None) -> None:
-        """Release one level. Raises RuntimeError if the caller does not own the lock."""
+        """Undo one ``acquire``. Raises RuntimeError if the caller does not own the lock."""
         call = current()
         if not self._is_owned_by(call.owner):
             raise RuntimeError("cannot release un-acquired lock")
@@ -490,7 +505,7 @@ class RLock(Lock):
 
 @stored("DMultiLock")
 class DMultiLock(Primitive):
-    """Several locks that a method of a replicated object acquires as one. Tsuccessor grants share one token.
+    """Several locks that a method of a replicated object acquires as one. Their grants share one token.
 
     Callers outside of the ensemble use ``MultiLock``.
     """
@@ -520,8 +535,8 @@ class DMultiLock(Primitive):
     def release(self, token: int | None = None) -> None:
         """Release all locks, like their own ``release``.
 
-        Raises RuntimeError if some were not held any more, since they were taken away or released. The others are
-        released.
+        If some of the locks are no longer held, because they were taken away or released, this releases the rest and
+        then raises RuntimeError.
         """
         refused = []
         for lock in self._locks:
@@ -579,7 +594,9 @@ def _checked_lock(lock: Any) -> Lock:
 
 @stored("Condition")
 class Condition(ShippedPrimitive, Enterable[bool]):
-    """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared; by default its own RLock.
+    """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared.
+
+    By default the condition creates its own RLock.
 
     Waiting calls are notified first come, first served.
     """
@@ -616,7 +633,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @method
     @takes
     def wait(self, timeout: float | None = None) -> bool:
-        """Release the lock, with all its levels, and wait for a notification; own the lock again on return.
+        """Release the lock completely, wait for a notification, and acquire the lock again before returning.
 
         Return True, or False if no notification came within ``timeout`` seconds. Raises RuntimeError if the caller does
         not own the lock. A cancelled wait leaves its caller without the lock.
@@ -667,7 +684,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
-        """Return the waiters that were not notified yet. The others are in the lock's queue."""
+        """Return the waiters that were not notified yet. Notified waiters are in the lock's queue."""
         return (self._queue,)
 
     @override
@@ -713,13 +730,13 @@ class _RWMode(Enum):
 class _RWHold(NamedTuple):
     mode: _RWMode
     since_ns: int
-    #: The number of the grant.
+    #: The grant's serial number, which counts the grants of this lock.
     number: int
 
 
 @stored("RWGrant")
 class _RWGrant(NamedTuple):
-    """The record by which a cancelled call's grant is undone. The number tells it from the owner's later grants."""
+    """The data needed to undo a cancelled call's grant. ``number`` distinguishes it from the owner's later grants."""
 
     owner: Owner
     number: int
@@ -763,7 +780,7 @@ class RWLock(ShippedPrimitive):
     @method
     @takes
     def acquire_write(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
-        """Acquire the lock to write, alone. Return True, or False after ``timeout`` seconds.
+        """Acquire the lock exclusively, for writing. Return True, or False after ``timeout`` seconds.
 
         ``inspect()`` shows the caller by its ``name``.
         """
@@ -887,10 +904,10 @@ class RWLock(ShippedPrimitive):
 
 @stored("Election")
 class Election(Shipped):
-    """A leader election. Candidates lead in order of arrival, each with a fencing token above all earlier ones.
+    """A leader election. Candidates become leader in order of arrival, each with a higher fencing token.
 
-    A leader leads until it resigns or its process ends. As with locks, a paused leader does not know that it has lost
-    the leadership: pass its token with every write, and refuse older tokens there.
+    A leader leads until it resigns or its process ends. As with locks, a paused leader may lose the leadership without
+    noticing. So pass the leader's token with every write, and have the receiver refuse older tokens.
     """
 
     def __init__(self) -> None:
@@ -899,7 +916,7 @@ class Election(Shipped):
     @method
     @takes
     def campaign(self, timeout: float = -1, *, name: str | None = None, linger: float = 0.0) -> int:
-        """Wait to lead. Return this leadership's fencing token, or 0 if it did not begin within ``timeout`` seconds.
+        """Wait to become the leader. Return the fencing token, or 0 if not elected within ``timeout`` seconds.
 
         ``leader()`` and ``candidates()`` show the caller by its ``name``. With ``linger``, nobody else leads for that
         many seconds after the caller's process has ended, except a candidate of the same ``name``, which leads at once.
@@ -938,5 +955,5 @@ class Election(Shipped):
     @method
     @readonly
     def candidates(self) -> tuple[Waiting, ...]:
-        """Return who waits to lead, in order."""
+        """Return the candidates that wait to become the leader, in order of arrival."""
         return self._lock.inspect().waiting

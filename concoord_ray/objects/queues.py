@@ -1,8 +1,7 @@
 """Queues with the methods of ``queue.Queue``, ``LifoQueue`` and ``PriorityQueue``. Each item is taken once.
 
-Invariants: no call waits for an item while there is one; the first call that waits for room needs more room than there
-is. Items are numbered when they are put, so an item that comes back gets the position that it would have if it had
-never been taken.
+Invariants: No ``get`` waits while the queue has an item. The first waiting ``put`` needs more room than the queue has.
+Items are numbered when they are put, so an item that comes back returns to its original place in the order.
 
 A cancelled ``put`` removes its items if they were not taken. A cancelled ``get`` puts its items back, except for those
 whose ``put`` was cancelled meanwhile.
@@ -75,7 +74,7 @@ class _TakenItems(NamedTuple):
     """The items of a ``get``, to be returned if it is cancelled."""
 
     items: tuple[_QueueItem, ...]
-    #: One for each item, if the queue redelivers.
+    #: With ``redeliver``, the grant of each item. Otherwise empty.
     holds: tuple[OutstandingGrant, ...]
 
 
@@ -84,9 +83,9 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
     Each item is taken exactly once, however often the call is retried, and is then gone. With ``redeliver=True`` an
-    item belongs to its taker until that one calls ``task_done``. If the taker's process or Ray task ends before, the
-    item returns to its position for the next taker, so it is processed at least once. ``inspect`` shows who has
-    unfinished items, and who waits for items, for room, or in ``join``.
+    item belongs to the consumer that took it until that consumer calls ``task_done``. If the consumer's process or Ray
+    task ends first, the item returns to its place in the queue, so it is processed at least once. ``inspect`` shows who
+    has unfinished items, and who waits for items, for room, or in ``join``.
 
     Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
     a key.
@@ -100,9 +99,9 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         #: The number of items put for which ``task_done`` was not called yet.
         self._unfinished = 0
         self._is_shut_down = False
-        #: Whether it was shut down with ``immediate``: returned items are dropped.
+        #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
         self._is_drained = False
-        #: Items that were taken and are not done, if the queue redelivers.
+        #: With ``redeliver``, the items that were taken and still await their ``task_done``.
         self._holdings = Holdings(self, by_anyone=False) if redeliver else None
         #: Waiting gets. The note of each is the ``n`` of ``get_many``, or None for ``get``.
         self._getters = WaitQueue()
@@ -118,17 +117,18 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         """Add an item; wait until there is room.
 
-        Raises ``queue.Full`` if there is no room, or none within ``timeout`` seconds, and ShutDown (``queue.ShutDown``
-        since Python 3.13) after ``shutdown``. A cancelled put removes the item again, unless it was taken already.
+        Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
+        ShutDown (``queue.ShutDown`` since Python 3.13) after ``shutdown``. A cancelled put removes the item again,
+        unless it was taken already.
         """
         return self._offer((item,), queue_timeout_s(block, timeout))
 
     @method
     @blocking
     def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
-        """Add all items at once; wait until there is room for all. Errors are those of ``put``.
+        """Add all items at once; wait until there is room for all. Raises the same errors as ``put``.
 
-        Raises ValueError if there are more than ``maxsize``.
+        Raises ValueError if there are more than ``maxsize`` items.
         """
         values = tuple(items)
         if 0 < self._maxsize < len(values):
@@ -140,15 +140,15 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Take the next item; wait until there is one.
 
-        Raises ``queue.Empty`` if there is none, or none within ``timeout`` seconds, and ShutDown if there is none after
-        ``shutdown``. A cancelled get returns the item to its position.
+        Raises ``queue.Empty`` if no item arrives within ``timeout`` seconds, or at once if ``block`` is False. Raises
+        ShutDown if the queue is empty after ``shutdown``. A cancelled get returns the item to its place in the queue.
         """
         return cast("T", self._get(None, queue_timeout_s(block, timeout)))
 
     @method
     @takes
     def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
-        """Take up to ``n`` items as a list. Like ``get``, it waits for the first, but not for more."""
+        """Take up to ``n`` items as a list. Like ``get``, this waits for one item, but not for more."""
         items: list[Any] = self._get(at_least_one(n), queue_timeout_s(block, timeout))
         return items
 
@@ -167,11 +167,12 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @gives_back
     def task_done(self, n: int = 1) -> None:
-        """Report that one taken item, or ``n`` of them, are done; ``join`` waits for that.
+        """Report that one taken item, or ``n`` of them, are done; ``join`` waits until all items are done.
 
-        In a queue with ``redeliver`` this finishes the oldest items that the caller's thread or asyncio task has
-        taken. If there are none, it finishes those of the caller's process or Ray task. Raises ValueError, and changes
-        nothing, if the caller has fewer unfinished items, for example because its session expired and others got them.
+        In a queue with ``redeliver`` this finishes the oldest items that the caller's thread or asyncio task has taken.
+        If there are none, it finishes those of the caller's process or Ray task. Raises ValueError, and changes
+        nothing, if the caller has fewer unfinished items, for example because its session expired and its items were
+        redelivered.
         """
         n, owner = at_least_one(n), current().owner
         if n > self._unfinished:
@@ -293,7 +294,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._putters.park(self, timeout_s=timeout_s, note=values)  # type: ignore[no-any-return]
 
     def _get(self, most: int | None, timeout_s: float | None) -> Any:
-        """Take up to ``most`` items as a list, or a single one if it is None."""
+        """Take up to ``most`` items as a list, or a single item if ``most`` is None."""
         if self._items:
             got = self._take(current(), most)
             self._serve()
@@ -309,7 +310,10 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._is_shut_down and not self._items and not may_come_back
 
     def _has_taken(self, scope: Scope) -> bool:
-        """Return whether a scope has unfinished items: it must not wait for other scopes to finish theirs."""
+        """Return whether a scope has unfinished items.
+
+        After a shutdown, such a scope must not wait in ``get``: two scopes could otherwise wait for each other's items.
+        """
         return self._holdings is not None and self._holdings.has(scope)
 
     def _has_room(self, count: int) -> bool:
@@ -351,7 +355,10 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._unfinished = max(0, self._unfinished - 1)
 
     def _serve(self) -> None:
-        """Serve waiting gets and puts as far as possible, and end waits that have become pointless."""
+        """Serve waiting gets and puts as far as possible, and wake the calls that no longer need to wait.
+
+        Calls of ``join`` return when all items are done. After a shutdown, gets raise ShutDown when no item can come.
+        """
         while True:
             if self._items and (getter := self._getters.pop()) is not None:
                 self._getters.wake(getter, self._take(getter, getter.note))
@@ -423,7 +430,7 @@ class LifoQueue(Queue[T]):
 
 @stored("PriorityQueue")
 class PriorityQueue(Queue[T]):
-    """Like ``Queue``, but the smallest item is taken first, and the first put among equal ones.
+    """Like ``Queue``, but the smallest item is taken first, and equal items in the order in which they were put.
 
     Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``
     of the later item, which is not added.

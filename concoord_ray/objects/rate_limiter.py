@@ -4,7 +4,7 @@ Invariants:
 
 - In any ``t`` seconds of ensemble time, at most ``burst + rate * t`` permits are granted. Ensemble time runs no faster
   than the leaders' clocks.
-- An alarm is set exactly while calls wait. It rings when the first of them can have its permits.
+- An alarm is set exactly while calls wait. It rings when the bucket has enough permits for the first waiting call.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ from concoord_ray.runtime.waiting import WaitQueue
 
 @stored("RateLimiter")
 class RateLimiter(ShippedPrimitive):
-    """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` that were not used.
+    """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` unused permits.
 
-    No ``t`` seconds have grants of more than ``burst + rate * t`` permits, also across changes of leader. A grant can
-    be a millisecond or two late, and only the burst makes up for that: above 50 a second, give it ``rate / 50``.
+    In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, even if the leader changes. A grant can be a
+    millisecond or two late, and only saved permits make up for the delay. So for a rate above 50 a second, set
+    ``burst`` to ``rate / 50``.
     """
 
     def __init__(self, rate: float, burst: int = 1) -> None:
@@ -47,7 +48,7 @@ class RateLimiter(ShippedPrimitive):
             raise ValueError(f"burst={burst!r}: give one or more permits")
         self._rate = float(rate)
         self._burst = int(burst)
-        #: The permits that were left after the last grant, and its time.
+        #: The number of permits that were left after the last grant, and the time of that grant.
         self._left = float(burst)
         self._granted_ns = 0
         #: Waiting calls, each with the number of permits that it wants.
@@ -60,7 +61,9 @@ class RateLimiter(ShippedPrimitive):
     @method
     @takes
     def acquire(self, n: int = 1, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Use up ``n`` permits. Return True, or False if they are not there, or not within ``timeout`` seconds.
+        """Consume ``n`` permits and return True.
+
+        Return False if the permits are not available within ``timeout`` seconds, or at once if ``blocking`` is False.
 
         Permits are never released, not even those of a call that is cancelled after its grant. Raises ValueError if
         ``n`` is more than ``burst``.
@@ -104,7 +107,7 @@ class RateLimiter(ShippedPrimitive):
         return permits >= n
 
     def _serve(self) -> None:
-        """Grant what the bucket allows, and set the alarm for the next waiter."""
+        """Grant permits to waiting calls while the bucket has enough, and set the alarm for the next waiter."""
         if self._alarm is not None:
             self._alarm.deadline_ns = None
         while (waiter := self._queue.turn()) is not None and self._take(waiter.note):

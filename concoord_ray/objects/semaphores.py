@@ -5,14 +5,15 @@ a grant, a release, a cancelled grant, the end of a holder, and ``resize``.
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
-process ends. The match is the oldest grant of the releasing owner; else the oldest of its process or Ray task; else,
-if anyone may release, the oldest of all. A release that matches no grant adds a permit.
+process ends. A release is matched to the oldest grant of the releasing owner. If the owner has none, it is matched to
+the oldest grant of the owner's process or Ray task. Failing that, and if anyone may release, it is matched to the
+oldest grant of all. A release that matches no grant adds a permit.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
 since then no grant was outstanding, the release would have had no grant to match, and so it adds a permit.
 
-Queues use the same records (``Holdings``) for items that come back if their taker ends.
+Queues use the same records (``Holdings``) for items that come back if their consumer ends.
 """
 
 from __future__ import annotations
@@ -59,13 +60,14 @@ class OutstandingGrant:
         self.since_ns = since_ns
         self.left = amount
         self.item = item
-        #: All outstanding grants to which a return by this grant's owner could be matched. This grant is one of them.
+        #: All outstanding grants that a release by this grant's owner could be matched to, including this grant.
         self.peers: OrderedDict[int, OutstandingGrant] = OrderedDict()
-        #: Returned amounts, by owner.
+        #: How much of this grant each owner has released.
         self.returns: dict[Owner, int] = {}
 
 
-#: Selects some grants: (scope, name) those of one owner, (scope,) those of one scope, and () all of them.
+#: A key selects a set of grants: (scope, name) selects the grants of one owner, (scope,) the grants of one scope, and
+#: () all grants.
 _Key = tuple[Any, ...]
 
 
@@ -74,7 +76,7 @@ class Holdings:
     """The outstanding grants of one primitive. Iterates over them, the oldest first."""
 
     def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
-        """With ``by_anyone``, a process may return what another one holds."""
+        """With ``by_anyone``, a process may release the grants of other processes."""
         self._primitive = primitive
         self._by_anyone = by_anyone
         #: For each key, its grants by number, the oldest first. An inner dict is removed when it becomes empty, and is
@@ -88,7 +90,7 @@ class Holdings:
         return iter(self._by_key.get((), {}).values())
 
     def held(self) -> tuple[int, Iterable[Held]]:
-        """Return the number of outstanding grants, and all of them, the oldest first."""
+        """Return the number of outstanding grants, and a report on each grant, the oldest first."""
         return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
     def add(self, call: CallContext | Waiter, amount: int = 1, item: Any = None) -> OutstandingGrant:
@@ -112,7 +114,7 @@ class Holdings:
         return False
 
     def give_back(self, owner: Owner, amount: int) -> int:
-        """Match a return to outstanding grants, and return the amount that matched none."""
+        """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant."""
         while amount > 0 and self._widest(owner) in self._by_key:
             grants = next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
             hold = next(iter(grants.values()))
@@ -125,8 +127,9 @@ class Holdings:
     def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
         """Undo a grant, as if it had never been made, and return two amounts.
 
-        The first is how much of the grant was still held, or had been returned by calls. It leaves out what came back
-        when the holder ended. The second is how much of those returns matches no other grant.
+        The first amount is the part of the grant that was still held, or that calls had released. It excludes any part
+        that came back because the holder ended. Those releases are now matched to other grants, and the second amount
+        is the part of them that found no match.
         """
         returns, hold.returns = hold.returns, {}
         was_settled = self._by_key.get(self._widest(hold.owner)) is not hold.peers
@@ -145,7 +148,7 @@ class Holdings:
         return ended
 
     def _widest(self, owner: Owner) -> _Key:
-        """Return the key of all grants that a return by this owner can match."""
+        """Return the key that selects all grants that a release by this owner can be matched to."""
         return () if self._by_anyone else (owner.scope,)
 
     def _reduce(self, hold: OutstandingGrant, amount: int) -> None:
@@ -200,10 +203,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def acquire(
         self, blocking: bool = True, timeout: float | None = None, n: int = 1, *, name: str | None = None
     ) -> bool:
-        """Acquire ``n`` permits at once. Return True, or False if they are not free, or not within ``timeout`` seconds.
+        """Acquire ``n`` permits at once and return True.
 
-        Later calls wait behind one that wants many permits. Raises ValueError if a BoundedSemaphore can never have
-        ``n``. ``inspect()`` shows the caller by its ``name``.
+        Return False if the permits do not become free within ``timeout`` seconds, or at once if ``blocking`` is False.
+
+        While a call waits for many permits, later calls wait behind it. Raises ValueError if ``n`` exceeds the total of
+        a BoundedSemaphore. ``inspect()`` shows the caller by its ``name``.
         """
         current().name_caller(name)
         if type(blocking) is int and blocking > 1:
@@ -234,7 +239,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Release ``n`` permits. Raises ValueError if ``n`` is below one.
 
         With ``holders_only``, raises RuntimeError, and releases nothing, if the caller's process or Ray task holds
-        fewer.
+        fewer than ``n`` permits.
         """
         n = at_least_one(n)
         call = current()
@@ -250,7 +255,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def resize(self, value: int) -> None:
         """Set the total number of permits, including those that are held. A retry is safe.
 
-        Nobody loses a permit: if more are held, none is free until enough of them are released.
+        Holders keep their permits. If more than ``value`` permits are held, no permit is free until enough are
+        released.
         """
         value = _permits(value)
         current().effects.changing()
@@ -265,7 +271,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @readonly
     def value(self) -> int:
-        """Return how many permits are free; below zero if more are held than ``resize`` has left."""
+        """Return how many permits are free; negative if ``resize`` has set the total below the number held."""
         return self._value
 
     @method
@@ -284,7 +290,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _held(self) -> tuple[int, Iterable[Held]]:
-        """Return the grants. The depth of each is its number of permits."""
+        """Return the outstanding grants. The ``depth`` of each grant is its number of permits."""
         return self._holdings.held()
 
     @override
@@ -337,7 +343,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
 @stored("BoundedSemaphore")
 class BoundedSemaphore(Semaphore):
-    """A semaphore that never has more permits than at first: releasing too many raises ValueError."""
+    """A semaphore that limits its permits to the initial ``value``: releasing too many raises ValueError."""
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         super().__init__(value, holders_only=holders_only)

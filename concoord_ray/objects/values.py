@@ -26,10 +26,10 @@ from concoord_ray.runtime.typed import method, method_with_default
 K = TypeVar("K", default=Any)
 V = TypeVar("V", default=Any)
 
-#: Each write to a Map checks this many entries with a time to live, and drops those that have expired.
+#: Each write to a Map checks this many of the items that have a time to live, and drops the expired ones.
 _SWEPT = 8
-#: A timer also searches the whole Map for expired entries. Between two searches it waits at least the interval, plus
-#: some time for each entry with a time to live.
+#: A timer also searches the whole Map for expired items. Between two searches it waits at least ``_SWEEP_INTERVAL_S``,
+#: plus ``_SWEEP_S_PER_ENTRY`` for each item with a time to live.
 _SWEEP_INTERVAL_S = 0.05
 _SWEEP_S_PER_ENTRY = 2e-5
 _MISSING: Any = object()
@@ -37,7 +37,7 @@ _MISSING: Any = object()
 
 @stored("Counter")
 class Counter(Shipped):
-    """An integer. Each call is applied exactly once, however often it was retried. A fraction raises TypeError."""
+    """An integer counter. Each call is applied exactly once, even if it was retried. A non-integer raises TypeError."""
 
     def __init__(self, value: int = 0) -> None:
         self._value = whole_number(value, "value")
@@ -184,25 +184,25 @@ class AtomicLong(AtomicReference[int]):
 
 @stored("Map")
 class Map(Watchable[K, V]):
-    """A dict whose entries may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
+    """A dict whose items may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
 
-    ``ttl`` is an entry's time to live in seconds of ``concoord.now()``; None means forever. Each write of an entry sets
-    it anew. An expired entry is gone for all calls. ``keys``, ``values`` and ``items`` return lists, in order of
-    insertion. Keys must be hashable. ``Dict`` is another name for this class.
+    ``ttl`` is an item's time to live in seconds, measured by ``concoord.now()``; None means forever. Each write of an
+    item sets its time to live again. No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in
+    order of insertion. Keys must be hashable. ``Dict`` is another name for this class.
 
     The constructor's ``ttl`` applies only to ``items``: it is not a default for later writes.
 
-    A timer frees expired entries and tells watchers about them. It does so within 0.05 s of the expiry, plus a second
-    for each 50,000 entries that have a ``ttl``.
+    A timer frees expired items and tells watchers about them. It does so within 0.05 s of the expiry, plus a second for
+    each 50,000 items that have a ``ttl``.
     """
 
-    #: The next search for expired entries, and when it is due by ``now()``.
+    #: The timer of the next search for expired items, and the value of ``now()`` at which it is due.
     _sweep_timer: Timer | None = None
     _sweep_at = math.inf
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None) -> None:
         self._items: dict[K, V] = {}
-        #: The expiry times of the entries that have one. The entry that was checked longest ago comes first.
+        #: The expiry time of each item that has a time to live. The item that was checked longest ago comes first.
         self._expiry: OrderedDict[K, float] = OrderedDict()
         self.update(items, ttl)
 
@@ -218,19 +218,19 @@ class Map(Watchable[K, V]):
     @method
     @readonly
     def contains(self, key: K) -> bool:
-        """Return whether there is an entry for ``key``."""
+        """Return whether the map has an item for ``key``."""
         return self._has(key)
 
     @method
     @readonly
     def contains_value(self, value: V) -> bool:
-        """Return whether any entry has this value, by ``==``."""
+        """Return whether any item has this value, by ``==``."""
         return any(each == value for _, each in self._live())
 
     @method
     @readonly
     def get_all(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the entries that exist for these keys."""
+        """Return a dict with the items for these keys. Missing keys are left out."""
         return {key: self._items[key] for key in keys if self._has(key)}
 
     @method
@@ -242,7 +242,7 @@ class Map(Watchable[K, V]):
     @method
     @readonly
     def size(self) -> int:
-        """Return the number of entries. This takes longer the more of them have a time to live."""
+        """Return the number of items. The cost grows with the number of items that have a time to live."""
         time = self._time()
         return len(self._items) - sum(until <= time for until in self._expiry.values())
 
@@ -261,41 +261,41 @@ class Map(Watchable[K, V]):
     @method
     @readonly
     def items(self) -> list[tuple[K, V]]:
-        """Return all entries, as (key, value)."""
+        """Return all items, as (key, value) pairs."""
         return self._live()
 
     @method
     def set(self, key: K, value: V, ttl: float | None = None) -> None:
-        """Write an entry."""
+        """Set the value of ``key``. The item expires after ``ttl`` seconds, or never if ``ttl`` is None."""
         self._write(key, value, _checked_ttl(ttl))
 
     @method
     def update(self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None) -> None:
-        """Write several entries."""
+        """Set several items, all with the same ``ttl``."""
         entries, ttl = dict(items), _checked_ttl(ttl)
         for key, value in entries.items():
             self._write(key, value, ttl)
 
     @method
     def put(self, key: K, value: V, ttl: float | None = None) -> V | None:
-        """Write an entry, and return the old value, None if there was none."""
+        """Set the value of ``key``. Return the old value, or None if the key was missing."""
         return self._put(key, value, ttl)
 
     @method
     def put_if_absent(self, key: K, value: V, ttl: float | None = None) -> V | None:
-        """Write an entry if there is none for ``key``, and return None. Else return the existing value."""
+        """If ``key`` is missing, set its value and return None. Otherwise return the existing value."""
         return self._items[key] if self._has(key) else self._put(key, value, ttl)
 
     @method
     def setdefault(self, key: K, default: Any = None, ttl: float | None = None) -> V:
-        """Return the value of ``key``, after setting it to ``default`` if there is none."""
+        """Return the value of ``key``, after setting it to ``default`` if the key is missing."""
         if not self._has(key):
             self._put(key, default, ttl)
         return self._items[key]
 
     @method
     def replace(self, key: K, value: V, ttl: float | None = None) -> V | None:
-        """Write an entry if there is one for ``key``, and return the old value. Else return None."""
+        """If ``key`` exists, set its value and return the old value. Otherwise return None."""
         return self._put(key, value, ttl) if self._has(key) else None
 
     @method
@@ -308,7 +308,7 @@ class Map(Watchable[K, V]):
 
     @method
     def set_ttl(self, key: K, ttl: float | None) -> bool:
-        """Set an entry's time to live, counted from now. Return False if there is no entry for ``key``."""
+        """Set an item's time to live, counted from now. Return False if ``key`` is missing."""
         ttl = _checked_ttl(ttl)
         if not self._has(key):
             return False
@@ -317,7 +317,10 @@ class Map(Watchable[K, V]):
 
     @method
     def pop(self, key: K, default: Any = _MISSING) -> V:
-        """Remove an entry, and return its value; ``default`` if there is none. Without a default, raises KeyError."""
+        """Remove ``key`` and return its value.
+
+        If the key is missing, return ``default``, or raise KeyError without one.
+        """
         if self._has(key):
             value = self._items[key]
             self._drop(key)
@@ -328,12 +331,12 @@ class Map(Watchable[K, V]):
 
     @method
     def remove(self, key: K) -> V | None:
-        """Remove an entry, and return its value, None if there was none."""
+        """Remove ``key`` and return its value, or None if the key was missing."""
         return self.pop(key, None)
 
     @method
     def remove_if_same(self, key: K, value: V) -> bool:
-        """Remove an entry if its value equals ``value``, by ``==``, and return whether it did."""
+        """Remove ``key`` if its value equals ``value``, by ``==``, and return whether it did."""
         if not self._has(key) or self._items[key] != value:
             return False
         self._drop(key)
@@ -341,7 +344,7 @@ class Map(Watchable[K, V]):
 
     @method
     def clear(self) -> None:
-        """Remove all entries."""
+        """Remove all items."""
         if self._history is not None:
             for key in self._items:
                 self._history.add(key, None, deleted=True)
@@ -375,7 +378,10 @@ class Map(Watchable[K, V]):
         return iter(self.keys())
 
     def _time(self) -> float:
-        """Return the time, or 0 if nothing expires: a read that needs the time has to wait for the log."""
+        """Return ``now()``, or 0 if no item can expire.
+
+        This keeps reads fast: ``now()`` makes them wait for the log.
+        """
         return now() if self._expiry else 0.0
 
     def _has(self, key: K) -> bool:
@@ -392,7 +398,7 @@ class Map(Watchable[K, V]):
 
     def _write(self, key: K, value: V, ttl: float | None) -> None:
         if not self._has(key):
-            self._drop(key)  # An expired entry loses its position in the order.
+            self._drop(key)  # An expired item loses its place in the insertion order.
         self._items[key] = value
         if self._history is not None:
             self._history.add(key, value)
@@ -414,13 +420,13 @@ class Map(Watchable[K, V]):
                 self._history.add(key, None, deleted=True)
 
     def _sweep_after(self, seconds: float) -> None:
-        """Set the timer that searches for expired entries, unless it is already set for an earlier time."""
+        """Set the timer that searches for expired items, unless it is already set for an earlier time."""
         seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
         if self._sweep_at < now():  # The clock is ahead of the timer, as after a restart.
             seconds = 0.0
         elif self._sweep_at <= now() + seconds:
             return
-        if not isinstance(current().effects, ReadOnlyEffects):  # A migration may write entries, but set no timer.
+        if not isinstance(current().effects, ReadOnlyEffects):  # A migration may write items, but set no timer.
             if self._sweep_timer is not None:
                 self._sweep_timer.cancel()
             self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds
@@ -443,7 +449,7 @@ Dict = Map
 
 @stored("Set")
 class Set(ShippedContainer, Generic[K]):
-    """A set whose members may expire, like the entries of a ``Map``. Members must be hashable."""
+    """A set whose elements may expire, like the items of a ``Map``. Elements must be hashable."""
 
     def __init__(self, members: Iterable[K] = (), ttl: float | None = None) -> None:
         self._members = Map(((member, None) for member in members), ttl)
@@ -453,47 +459,47 @@ class Set(ShippedContainer, Generic[K]):
 
     @method
     def add(self, member: K, ttl: float | None = None) -> bool:
-        """Add a member, with ``ttl`` seconds to live from now, and return whether it is new."""
+        """Add an element that expires after ``ttl`` seconds, and return whether it is new."""
         is_new = not self._members.contains(member)
         self._members.set(member, None, ttl)
         return is_new
 
     @method
     def update(self, members: Iterable[K], ttl: float | None = None) -> None:
-        """Add several members."""
+        """Add several elements."""
         self._members.update(((member, None) for member in members), ttl)
 
     @method
     def remove(self, member: K) -> None:
-        """Remove a member. Raises KeyError if it is not one."""
+        """Remove an element. Raises KeyError if it is not in the set."""
         self._members.pop(member)
 
     @method
     def discard(self, member: K) -> bool:
-        """Remove a member, and return whether it was one."""
+        """Remove an element, and return whether it was in the set."""
         return self._members.pop(member, False) is None
 
     @method
     @readonly
     def contains(self, member: K) -> bool:
-        """Return whether this is a member."""
+        """Return whether the set contains this element."""
         return self._members.contains(member)
 
     @method
     @readonly
     def members(self) -> set[K]:
-        """Return all members."""
+        """Return all elements."""
         return set(self._members.keys())
 
     @method
     @readonly
     def size(self) -> int:
-        """Return the number of members. This takes longer the more of them have a time to live."""
+        """Return the number of elements. The cost grows with the number of elements that have a time to live."""
         return self._members.size()
 
     @method
     def clear(self) -> None:
-        """Remove all members."""
+        """Remove all elements."""
         self._members.clear()
 
     __contains__ = contains
