@@ -45,9 +45,9 @@ from concoord_ray.runtime.methods import functions
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
-#: The budget of the digest by which a variable is compared with its initial value.
+#: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
-#: Items of nested lists, tuples and dicts in a variable get names of their own, down to this depth.
+#: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
 _LEVELS = 3
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
@@ -61,16 +61,16 @@ class StoredCode(msgspec.Struct, frozen=True):
     full_name: str
     #: The pickle of the class, and of the list of all classes that it reaches. Empty until a snapshot is taken.
     pickled: bytes = b""
-    #: The only version of Python that can load it; None if it was not sent by value.
+    #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
     #: The digest of each variable when the code arrived.
     initial: dict[str, bytes] = {}
-    #: The variables that methods have changed since.
+    #: The variables that methods have changed since the code arrived.
     changed: tuple[str, ...] = ()
-    #: Pickles of the changed variables, and of the parts that data refer to, by name. They are needed when the data are
-    #: loaded with other code, or when the part no longer exists.
+    #: Pickles, by name, of the changed variables and of the functions and variables that objects' data refer to. These
+    #: copies are needed when the data are loaded with other code, or when the original no longer exists.
     copies: dict[str, bytes] = {}
-    #: The installed packages whose classes it uses.
+    #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
 
 
@@ -89,7 +89,7 @@ class Code:
         self.names: dict[str, Any] = {}
         #: The method flags and the ``About`` that all objects of the class share.
         self.interface: tuple[dict[str, int], About] | None = None
-        #: How many times the library has retained it.
+        #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
     @classmethod
@@ -116,13 +116,13 @@ class Code:
         return self.stored.python in (None, PYTHON)
 
     def interface_of(self, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
-        """Return the arguments; or, to save memory, equal ones that other objects of the class already have."""
+        """Return ``(methods, about)``. To save memory, reuse an equal pair that other objects of the class have."""
         if self.interface is None or self.interface != (methods, about):
             self.interface = methods, about
         return self.interface
 
     def uses(self, full_name: str) -> bool:
-        """Return whether the code has its own class of this name, or uses that class's installed package."""
+        """Return whether this code includes a class called ``full_name``, or uses that class's installed package."""
         return full_name in self.names or package_of(full_name) in self.stored.installed
 
     def check_variables(self, instance: Any) -> None:
@@ -138,7 +138,7 @@ class Code:
         return {**self.names, **{name: each for name, each in local if counts[name] == 1}}
 
     def set(self, cls: type, classes: Iterable[Any]) -> None:
-        """Set the loaded classes."""
+        """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
         self.classes = {version_of(each).id: each for each in classes}
         self.names = {version_of(each).full_name: each for each in reversed(self.classes.values())}
@@ -146,7 +146,10 @@ class Code:
 
 
 def state_in_code(where: str, value: Any) -> TypeError:
-    """Return the error for a class attribute or global that refers to state, which a restore would copy."""
+    """Return the error for a class attribute or global that refers to a replicated object or a primitive.
+
+    Code is stored apart from data, so restoring a snapshot would turn the reference into a separate copy.
+    """
     return TypeError(
         f"{where} holds a {type(value).__name__}, which is the state of a replicated object, and cannot be a part of "
         f"its code: keep it in an attribute of self"
@@ -171,7 +174,7 @@ class ClassCollector(StatePickler):
     @override
     def _class_id(self, obj: Any, drawn: str) -> Any:
         version = sent_version(obj)
-        if version is not None and type(version.id) is bytes:  # Else a method has created it.
+        if version is not None and type(version.id) is bytes:  # Otherwise a method has created the class.
             self.classes.append(obj)
         return super()._class_id(obj, drawn)
 
@@ -181,14 +184,15 @@ class Library:
 
     def __init__(self, stored: Iterable[StoredCode] = ()) -> None:
         self.codes = {each.id: Code(each) for each in stored}
-        #: The classes of the loaded codes.
+        #: The classes of every loaded ``Code``, by the id of their version.
         self.by_id: dict[Any, Any] = {}
         self._counts: Counter[Any] = Counter()
 
     def code_for(self, code_id: bytes, pickled: bytes) -> Code:
         """Return the ``Code`` for a pickled class in a command.
 
-        That is the library's ``Code`` if it is loaded, or if methods have changed its variables. Otherwise it is new.
+        The library's own ``Code`` is returned if it is already loaded, or if methods have changed its variables.
+        Otherwise a new ``Code`` is made from ``pickled``.
         """
         known = self.codes.get(code_id)
         if known is not None and (known.cls is not None or (known.stored.changed and known.is_runnable)):
@@ -196,7 +200,7 @@ class Library:
         return Code.of(code_id, ClassTable(self.by_id).load(pickled))
 
     def code_of(self, cls: type) -> Code:
-        """Return the ``Code`` for an unpickled class: the library's if that is loaded, and else a new one."""
+        """Return the ``Code`` for an unpickled class: the library's own if it is loaded, or else a new ``Code``."""
         known = self.codes.get(version_of(cls).id)
         return known if known is not None and known.cls is not None else Code.of(version_of(cls).id, cls)
 
@@ -214,7 +218,10 @@ class Library:
         return known
 
     def adopt(self, code: Code) -> Code:
-        """Retain an unloaded ``Code`` of another library, with its ``copies``, which a group's data may need."""
+        """Retain an unloaded ``Code`` that comes from another ``Library``.
+
+        Its ``StoredCode.copies`` are merged into this library's, because a group's data may need them.
+        """
         known = self.retain(code)
         stored = code.stored if known.cls is None else known.stored
         known.stored = msgspec.structs.replace(stored, copies={**known.stored.copies, **code.stored.copies})
@@ -280,7 +287,9 @@ class Parts:
             setattr(container, key, value)
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
-        """Yield (name, value) of the parts that data must refer to by name, because a copy would not be the same.
+        """Yield (name, value) for each function or variable that pickled data must refer to by name.
+
+        For example, an object that refers to a global list must still share that list after a restore.
 
         If a value has several names, the shortest comes last.
         """
@@ -331,7 +340,8 @@ class Parts:
             self._add(f"{name}({key})", value)
         nested = list(nested_code(function.__code__))
         totals = Counter(each.co_name for each in nested)
-        # The name includes the total, so that a lambda is not mistaken for another after one was added.
+        # The name includes the number of functions that are called the same. So after an edit adds a lambda, no lambda
+        # is mistaken for a different one.
         for each in nested:
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
 

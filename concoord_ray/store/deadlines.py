@@ -26,8 +26,9 @@ class Deadlines:
     """The deadlines of parked calls and alarms, in ensemble time.
 
     Deadlines come due in order of time, and equal ones in the order in which they were set. A deadline in the heap is
-    *live* until the ``deadline_ns`` of its waiter or alarm changes. Dead ones are removed when they reach the top, and
-    all at once when the heap has doubled. So memory is proportional to the number of live deadlines.
+    *live* until the ``deadline_ns`` of its waiter or alarm changes. A dead deadline is removed when it reaches the top
+    of the heap, and all dead deadlines are removed whenever the heap has doubled in size. So memory is proportional to
+    the number of live deadlines.
     """
 
     def __init__(self) -> None:
@@ -76,7 +77,10 @@ class Deadlines:
         return self.next_deadline_ns() is not None and type(self._heap[0].of) is Alarm
 
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
-        """Remove and return the waiter or alarm that is due first, None if none is. Its deadline is cleared."""
+        """Remove and return the waiter or alarm that is due first, and clear its deadline.
+
+        Return None if nothing is due.
+        """
         deadline_ns = self.next_deadline_ns()
         if deadline_ns is None or deadline_ns > now_ns:
             return None

@@ -63,10 +63,10 @@ class Loaded(NamedTuple):
 
 
 class Reached(NamedTuple):
-    """The things that some objects of a group refer to, directly or indirectly."""
+    """The replicated objects, primitives and classes that some objects of a group refer to, even indirectly."""
 
     objects: set[int]
-    #: The ids of the objects that created the primitives.
+    #: The ids of the objects whose primitives were reached.
     owners: set[int]
     #: The classes that are not in the group's code.
     classes: list[type]
@@ -74,7 +74,10 @@ class Reached(NamedTuple):
 
 @stored("supplied")
 def _supplied(what: str, *args: Any) -> Any:
-    """Stand in a pickle for something that is not in the data. ``Reader._supply`` is called instead."""
+    """Mark the place in a pickle of a value that is stored elsewhere, such as a class.
+
+    This function never runs: a ``Reader`` replaces it by ``Reader._supply``.
+    """
     raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {what}")
 
 
@@ -90,7 +93,11 @@ def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
 
 
 class _Output:
-    """The file of a pickler that writes one group after another. Each chunk tells the supervisor that it progresses."""
+    """The output file of a pickler, reused for one group after another.
+
+    Each write updates the executor's marker in shared memory, so that the replica does not mistake slow pickling for a
+    hang.
+    """
 
     def __init__(self) -> None:
         self.data = ChunkedBytes()
@@ -102,7 +109,10 @@ class _Output:
 
 
 class _Input(ChunkedReader):
-    """The file of an unpickler. Each chunk tells the supervisor that it progresses, which restarts the timeout."""
+    """The input file of an unpickler.
+
+    Each large read updates the executor's marker in shared memory, which restarts the replica's timeout for hangs.
+    """
 
     __slots__ = ("object_id",)
     object_id: int
@@ -115,7 +125,10 @@ class _Input(ChunkedReader):
 
 
 class _DataPickler(StatePickler):
-    """Pickles the data of one group after another. For anything in ``exports`` it writes a reference."""
+    """Pickles the data of one group after another.
+
+    The classes, functions and variables in ``exports`` belong to the code, so only references to them are written.
+    """
 
     def __init__(self, writer: Writer) -> None:
         self._output = _Output()
@@ -129,9 +142,9 @@ class _DataPickler(StatePickler):
         self.exports: _Exports = {}
         #: Whether unpickling the most recently written data runs user code.
         self.restores_itself = False
-        #: The replicated objects, also deleted ones, that the most recently written data contain, by object id.
+        #: The replicated objects, including deleted ones, that the most recently written data contain, by object id.
         self.reached: dict[int, Any] = {}
-        #: The ids of the objects whose primitives those data contain.
+        #: The ids of the objects whose primitives the most recently written data contain.
         self.owners: set[int] = set()
         self.classes: list[type] = []
 
@@ -211,7 +224,10 @@ class _Globals(NamedTuple):
 
 
 def _reduce_object(record: Record) -> Any:
-    """Reduce a replicated object without naming its class, so that an upgrade can give it alone another class."""
+    """Reduce a replicated object without naming its class.
+
+    An upgrade can then change the class of this object, while other objects of the same class keep theirs.
+    """
     reduced = record.instance.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     make, args, *state = reduced
     whose = record.info.object_id, record.code.id
@@ -221,7 +237,10 @@ def _reduce_object(record: Record) -> Any:
 
 
 class _LinkingPickler(_DataPickler):
-    """Also finds exported lists, dicts and sets, which ``reducer_override`` never sees. It is three times as slow."""
+    """A ``_DataPickler`` that also writes references to lists, dicts and sets that belong to the code.
+
+    ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
+    """
 
     def persistent_id(self, obj: Any) -> Any:
         return self._reference(identity(obj)) if identity(obj) in self.exports else None
@@ -231,8 +250,8 @@ class _OutOfOrder(_LinkingPickler):
     """Pickles all instances first and their attributes later, except for instances that define how they are restored.
 
     Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
-    That fails in two cases. A linked list of a few hundred entries exceeds Python's stack. And two keys with their own
-    ``__hash__``, each in a dict of the other, are hashed before they have attributes.
+    That fails in two cases. A linked list of a few hundred items exceeds Python's stack. And if two objects with their
+    own ``__hash__`` are each a key in a dict of the other, one is hashed before it has its attributes.
 
     This pickler handles both, but is several times slower. It writes the attributes as further pickles of (object,
     state). An instance with its own ``__hash__`` gets its hashable attributes at once, since the hash may need them.
@@ -268,7 +287,7 @@ class _OutOfOrder(_LinkingPickler):
 
 
 def _halves(state: Any) -> tuple[Any, Any]:
-    """Split a pickled state into attributes and slots. Either is None if there are none."""
+    """Split a pickled state into its ``__dict__`` part and its ``__slots__`` part. A missing part is None."""
     return state if isinstance(state, tuple) else (state, None)
 
 
@@ -290,7 +309,11 @@ def fill(obj: Any, state: Any) -> None:
 
 
 class _StoredCodePickler(StatePickler):
-    """Pickles a ``Code``. Raises TypeError if the code refers to a group's state, which a restore would copy."""
+    """Pickles a ``Code``.
+
+    Raises TypeError if the code refers to a group's state, because a restore would turn that reference into a separate
+    copy.
+    """
 
     def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
         super().__init__(file)
@@ -311,7 +334,7 @@ class Writer:
 
     def __init__(self, library: Library, effects: Effects) -> None:
         self.effects = effects
-        #: The names of the parts that the data refer to, by the id of their ``Code``.
+        #: The names of the functions and variables that the data refer to, by the id of their ``Code``.
         self.referred: dict[bytes, dict[str, None]] = {}
         #: The name that ``Parts`` gives to each bytecode object, by identity.
         self.bytecode: dict[int, str] = {}
@@ -321,7 +344,10 @@ class Writer:
         self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
 
     def write(self, group: Group, targets: Sequence[Any]) -> ChunkedBytes:
-        """Return a group's data. If unpickling them runs user code, try that once first. Raises SnapshotFailed."""
+        """Pickle a group's data. Raises SnapshotFailed.
+
+        If unpickling the data runs user code, they are also unpickled once, to check that they can be loaded.
+        """
         try:
             return self._write(group, _contents(group.objects, targets))
         except MemoryError:
@@ -330,7 +356,11 @@ class Writer:
             raise failure(error, _instances(group)) from error
 
     def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
-        """Return what the objects ``roots`` and the targets refer to. Raises whatever pickling raises."""
+        """Return all that can be reached from the objects ``roots`` and from ``targets``.
+
+        ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
+        pickling raises.
+        """
         pickler = _OutOfOrder(self)
         self._pickle(pickler, group, _contents({each: group.objects[each] for each in roots}, targets))
         return Reached(set(pickler.reached), pickler.owners, pickler.classes)
@@ -380,9 +410,10 @@ class Writer:
         return self._exports[codes]
 
     def with_copies(self, code: Code, user: Group) -> StoredCode:
-        """Return the stored form of a ``Code``, with copies of the parts that have changed or that data refer to.
+        """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
 
-        With these copies, the data written so far can be loaded without this code. ``user`` is a group that uses it.
+        The copies are of the variables that have changed, and of everything that the data written so far refer to. With
+        these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts, stored = self._reader.parts(code), code.stored
         changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
@@ -426,7 +457,10 @@ def _instances(group: Group) -> list[tuple[Any, Any]]:
 
 
 class _Loading(ReadOnlyEffects):
-    """The effects for user code that runs while data are unpickled. Each replica does that at a different time."""
+    """The effects for user code that runs while data are unpickled.
+
+    Such code must not change anything or ask for the time, because each replica unpickles at a different moment.
+    """
 
     @property
     @override
@@ -458,13 +492,16 @@ class Reader:
         return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
 
     def parts(self, code: Code) -> Parts:
-        """Return the parts of a loaded ``Code``."""
+        """Return the functions and variables of a loaded ``Code``."""
         if code not in self._parts:
             self._parts[code] = Parts(code.classes.values())
         return self._parts[code]
 
     def load_code(self, group: Group, code: Code) -> None:
-        """Load a ``Code`` before the groups that use it. ``group`` is one of them, and is blamed for a crash."""
+        """Load a ``Code`` before the groups that use it.
+
+        ``group`` is one of those groups, and gets the blame if loading crashes the executor.
+        """
         object_id = next(iter(group.objects))
         mark(object_id, "__setstate__")
         with loading(self._effects, object_id):

@@ -28,12 +28,16 @@ from concoord_ray.store.code import Code
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session
 
-#: A group is searched for unreachable objects after this many of its objects were deleted or lost their last handle.
+#: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
+#: handle.
 FIRST_SEARCH = 32
 
 
 class Stub(Primitive):
-    """Stands in for the target at ``index`` in a group's data, or in a group that is gone. It does nothing."""
+    """A placeholder for a waiter, alarm, grant or primitive of a group that is not loaded or no longer exists.
+
+    ``index`` locates the real target in the group's pickled data. The stub's hooks do nothing.
+    """
 
     detail = None
 
@@ -49,17 +53,21 @@ class Stub(Primitive):
 
 
 def owner_of(target: Any) -> int:
-    """Return the id of the object that a target belongs to. The object may be deleted."""
+    """Return the id of the object that a waiter, alarm, grant or primitive belongs to. The object may be deleted."""
     object_id: int = (target.primitive if isinstance(target, (Alarm, RevocableGrant)) else target).object_id
     return object_id
 
 
 class Frozen(msgspec.Struct):
-    """The answer that a frozen group gives to every call, and the inbound references that were set aside."""
+    """The state of a group whose code must not run, for example because it is quarantined.
+
+    It has the answer that every call gets, and the references from sessions and deadlines into the group, which are set
+    aside while the group is frozen.
+    """
 
     outcome: Outcome
     payload: bytes
-    #: Waiters whose calls were given that answer, but which are still in their queues.
+    #: Waiters whose calls have been given the group's ``answer``, but which are still in their queues.
     waiters: list[Any] = []
     #: (deadline, alarm)
     alarms: list[tuple[int, Any]] = []
@@ -67,7 +75,7 @@ class Frozen(msgspec.Struct):
     holdings: list[tuple[Scope, Any]] = []
     #: (session, seq, grant) of calls that were answered before the group was frozen.
     grants: list[tuple[int, int, Any]] = []
-    #: Grants of the waiters' calls, to be given back.
+    #: Grants that the calls in ``waiters`` had received, and that must be given back.
     void_grants: list[Any] = []
 
     @property
@@ -76,7 +84,7 @@ class Frozen(msgspec.Struct):
         return Answer(self.outcome, self.payload)
 
     def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
-        """Return a copy with each target replaced."""
+        """Return a copy in which ``replace`` has been applied to each waiter, alarm, primitive and grant."""
         return Frozen(
             self.outcome,
             self.payload,
@@ -109,9 +117,9 @@ class Group:
     deleted: dict[int, Deleted] = field(default_factory=dict)
     #: The code of the objects, and of the values that they were given, in order of arrival.
     codes: tuple[Code, ...] = ()
-    #: The installed packages whose classes it uses.
+    #: The installed packages whose classes the group uses.
     installed: tuple[str, ...] = ()
-    #: The pickled data until they are loaded, and then None. Empty if the data are missing.
+    #: The group's pickled data; None once they are loaded. Empty if the data are missing.
     data: ChunkedBytes | None = None
     frozen: Frozen | None = None
     #: Counts down to the next search for objects that nothing refers to.
@@ -120,7 +128,7 @@ class Group:
     unreached: tuple[int, ...] = ()
 
     def has(self, target: Any) -> bool:
-        """Return whether a target belongs to this group."""
+        """Return whether a waiter, alarm, grant or primitive belongs to this group."""
         object_id = owner_of(target)
         return object_id in self.objects or object_id in self.deleted
 
@@ -129,7 +137,7 @@ class Group:
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
     def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any]) -> None:
-        """Put unpickled data into the group's records, and replace the stubs of a frozen group by the real targets."""
+        """Put unpickled data into the group's records. In a frozen group, also replace each ``Stub`` by its target."""
         for object_id, record in self.objects.items():
             record.instance = instances[object_id]
             record.guards = guards.get(object_id, record.guards)
@@ -158,7 +166,10 @@ class Record:
 
 
 class InboundReferences(NamedTuple):
-    """The sessions, deadlines and grants of the state machine, which refer to targets inside groups."""
+    """The parts of the state machine that refer into groups: its sessions, deadlines and grants.
+
+    The waiters, alarms, primitives and grants that they refer to are called *targets*.
+    """
 
     sessions: dict[int, Session]
     timers: Deadlines
@@ -166,7 +177,7 @@ class InboundReferences(NamedTuple):
     grants: dict[tuple[int, int], list[RevocableGrant]]
 
     def all(self) -> Iterator[Any]:
-        """Yield every target, some more than once."""
+        """Yield every waiter, alarm, primitive and grant that is referred to. Some may be yielded more than once."""
         for session in self.sessions.values():
             yield from session.parked.values()
             for held in session.holdings.values():
@@ -178,7 +189,7 @@ class InboundReferences(NamedTuple):
         yield from self.timers.live()
 
     def of(self, group: Group) -> list[Any]:
-        """Return the targets of a group, each once."""
+        """Return the waiters, alarms, primitives and grants of a group that are referred to, without duplicates."""
         found: list[Any] = []
         if group.frozen is None:
             found += filter(group.has, self.all())
@@ -199,7 +210,10 @@ class InboundReferences(NamedTuple):
         self.timers.reset(map(replace, self.timers.live()))
 
     def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
-        """Move a group's alarms, holdings and grants to ``frozen``. Its parked calls must have been answered before."""
+        """Move the references to a group's alarms, held primitives and grants into ``frozen``.
+
+        ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
+        """
         for alarm in filter(belongs, self.timers.live()):
             frozen.alarms.append((alarm.deadline_ns or 0, alarm))
         if frozen.alarms:
@@ -217,7 +231,7 @@ class InboundReferences(NamedTuple):
                     session.answers[seq] = answer._replace(grants=())
 
     def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
-        """Undo ``set_aside``. Returns the holdings of scopes that have ended meanwhile."""
+        """Undo ``set_aside``. Return (scope, primitive) for each holder that has ended in the meantime."""
         for deadline_ns, alarm in frozen.alarms:
             alarm.deadline_ns = deadline_ns
             self.timers.set(alarm)

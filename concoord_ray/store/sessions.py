@@ -5,7 +5,7 @@ remembers one of three states: parked; answered, with the reply; or acknowledged
 part of a range. A command whose seq arrives again is answered from this record and is never executed again, whichever
 leader it was sent to.
 
-Each seq is acknowledged by itself. A single low-water mark would not do, since one parked ``acquire`` could hold it
+Each seq is acknowledged individually. A single low-water mark would not do, since one parked ``acquire`` could hold it
 back for hours.
 
 Sessions also keep unnamed objects alive while their processes have handles of them (``Keepers``).
@@ -28,7 +28,7 @@ from concoord_ray.runtime.guards import has_run
 
 
 def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
-    """Return numbers from ``first`` to ``last`` that include all of ``seqs`` in that range.
+    """Return the numbers to check in order to find all ``seqs`` between ``first`` and ``last``, inclusive.
 
     The result is either the whole range or a filtered copy of ``seqs``, whichever is quicker to go through.
     """
@@ -40,13 +40,14 @@ def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
 
 @stored("RevocableGrant")
 class RevocableGrant(NamedTuple):
-    """Something that a call was granted, kept as long as cancelling the call could still take it back."""
+    """The record of a grant. It is kept for as long as cancelling the call could still undo the grant."""
 
     primitive: Primitive
     detail: Any
 
 
-#: Bytes counted for a kept answer besides its payload: a constant, so that every replica counts the same.
+#: The overhead that is counted for each kept answer, in addition to its payload. It is a constant, so that every
+#: replica counts the same.
 _ANSWER_BYTES = 200
 
 
@@ -67,12 +68,15 @@ class _EndedCalls(NamedTuple):
     """The seqs of the calls that had an effect in a session that has ended."""
 
     executed: Intervals
-    #: Calls whose methods had run until they waited, and were then withdrawn.
+    #: Calls whose method had started to run and was parked when the session ended.
     waited: Intervals
 
 
 class EndedSessions:
-    """Remembers the calls of recently ended sessions, so that no late retry is wrongly told that it had no effect."""
+    """Remembers the calls of recently ended sessions.
+
+    Without this record, a late retry of a call that was executed would be told that the call had no effect.
+    """
 
     def __init__(self, limit: int = 10_000) -> None:
         self._limit = limit
@@ -82,7 +86,10 @@ class EndedSessions:
         self.idle: dict[int, None] = {}
 
     def add(self, session: Session) -> None:
-        """Remember a session that is ending, while its calls are still parked. Forget the oldest beyond the limit."""
+        """Remember a session that is ending, while its calls are still parked.
+
+        If that exceeds the limit, forget the oldest session.
+        """
         executed, waited = session.acknowledged, Intervals()
         for seq in session.answers:
             executed.add(seq, seq)
@@ -97,7 +104,10 @@ class EndedSessions:
             self._has_forgotten = True
 
     def stored(self) -> tuple[dict[int, tuple[Ranges, Ranges]], bool]:
-        """Return the executed and the withdrawn calls of each session, and whether sessions were forgotten."""
+        """Return the contents for a snapshot.
+
+        These are the seqs of each session's executed calls and parked calls, and whether any session was forgotten.
+        """
         calls = {session: (each.executed.ranges(), each.waited.ranges()) for session, each in self._calls.items()}
         return calls, self._has_forgotten
 
@@ -158,10 +168,10 @@ class Session:
         self.kept_bytes = 0
         self.acknowledged = Intervals()
         self.parked: dict[int, Waiter] = {}
-        #: The Ray tasks that ended most recently. A call of theirs that arrives late must not become a holder.
+        #: The Ray tasks that ended most recently. A late call from such a task must not acquire anything.
         self.ended_tasks: dict[str, None] = {}
         #: Primitives held by each scope of this session, in the order of acquisition. Primitives of deleted objects
-        #: stay listed: another object may have them too.
+        #: stay listed: another object may still refer to them.
         self.holdings: dict[Scope, dict[Primitive, None]] = {}
 
     def keep(self, seq: int, answer: Answer) -> int:
@@ -194,13 +204,13 @@ class Session:
 class Keepers:
     """Counts the references from sessions to unnamed objects, which are deleted when their last handle is gone.
 
-    A session has one ``HandleRef`` for each handle that its process has received. Each has a number of its own, so it
-    does no harm if the process reports the same handle twice. Objects that are not listed here are *permanent*: they
+    A session has one ``HandleRef`` for each handle that its process has received. Each reference has its own number, so
+    it does no harm if the process reports the same handle twice. Objects that are not listed here are *permanent*: they
     live until somebody deletes them.
 
-    While a process is *giving* a handle to other processes, it alone keeps the object alive, until they report their
-    own references. If it dies before it has reported the end of that, nobody knows whether the others have the handle.
-    The object then becomes permanent.
+    A process is *giving* a handle while it sends the handle to other processes. Only the giver keeps the object alive
+    until the receivers report their own references. If the giver dies before it reports that it has finished, nobody
+    knows whether a receiver has the handle. The object then becomes permanent.
     """
 
     def __init__(self) -> None:
@@ -234,7 +244,7 @@ class Keepers:
         return tuple(self._of_session.get(session, ()))
 
     def begin(self, session: int, object_id: int) -> None:
-        """Start to count the references to a new object. The session that created it has the first one."""
+        """Start counting the references to a new object. The session that created it has the first reference."""
         self._on_object[object_id] = {}
         self.add(session, (HandleRef(object_id),))
 
@@ -260,14 +270,17 @@ class Keepers:
         return [reference.object_id for reference in gone if not self.is_kept(reference.object_id)]
 
     def end(self, session: int) -> list[int]:
-        """Remove all references of a session whose process has ended. Return the objects that have none left."""
+        """Remove all references of a session whose process has ended.
+
+        Return the ids of the objects that have lost their last reference.
+        """
         self.forget(
             [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
         )
         return self.let_go(session, self.kept_by(session))
 
     def forget(self, objects: Collection[int]) -> None:
-        """Stop counting the references to objects, because these are deleted or have become permanent."""
+        """Stop counting the references to objects, that are deleted or have become permanent."""
         for object_id in objects:
             for session, number in tuple(self._on_object.get(object_id, ())):
                 self._remove(session, HandleRef(object_id, number))

@@ -5,10 +5,10 @@ Invariants:
 - An object's id is never used twice. Its name is free again once the object is deleted.
 - Every call has an answer that is the same on every replica, and the log moves on. That holds even if the method
   raises, its result cannot be pickled, or its arguments cannot be decoded. Changes that a method made before it raised
-  remain, as with a local object.
+  remain, as with an ordinary Python object.
 - ``MemoryError`` is an answer only if ordinary amounts of memory are still available, so that the command must have
-  asked for more than any machine has. Otherwise this process is at fault and the executor must stop, as it must if it
-  lacks a library.
+  asked for more than any machine has. Otherwise the fault lies with this process, and the executor must stop. It also
+  stops if it lacks a library.
 - An object without a name lives while a process has a handle of it, or another object of its group refers to it.
 - An object is not created if a snapshot could not hold it. If a method later adds something unpicklable, the next
   snapshot reports that.
@@ -60,7 +60,7 @@ from concoord_ray.store.sessions import Answer, Session, new_answer
 from concoord_ray.store.upgrade import align, upgrade
 from concoord_ray.store.uses import shown, use
 
-#: Plain ints: each use of a flag's own operators takes half a microsecond.
+#: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
 _TAKES_COMMAND = int(MethodFlag.TAKES_COMMAND)
 _PARKS = int(MethodFlag.PARKS)
@@ -96,7 +96,7 @@ class ObjectTable:
         #: Objects in which guarded calls wait.
         self._waiting: dict[int, None] = {}
         self._objects: dict[int, Record] = {}
-        #: The groups that list deleted objects, by the ids of these.
+        #: The group of each deleted object that a group still lists, by object id.
         self._deleted: dict[int, Group] = {}
         self._names: dict[str, int] = {}
 
@@ -144,8 +144,8 @@ class ObjectTable:
     def other_origin(self, name: str, origin: str) -> str:
         """Check whether the class ``origin``, as "module.Class", may be a version of the class of the object ``name``.
 
-        Return "" if it may, and else the "module.Class" that the object has. The module ``__main__`` matches any
-        module, because other processes import a script under the name of its file.
+        Return "" if so. Otherwise return the "module.Class" of the object's actual class. The module ``__main__``
+        matches any module, because other processes import a script under the name of its file.
         """
         record = self._objects[self._names[name]]
         for full_name in (record.code.stored.full_name, *(full_name for _, full_name in record.history if full_name)):
@@ -164,7 +164,10 @@ class ObjectTable:
         return [record.info for record in self._objects.values()]
 
     def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
-        """Return the objects that are loaded and not frozen. With a ``limit``, ``seed`` selects at most so many."""
+        """Return the objects that are loaded and not frozen.
+
+        With a ``limit``, return at most that many objects; ``seed`` chooses which.
+        """
         records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
         return [(record.info, record.instance) for record in records if _is_running(record.group)]
 
@@ -184,7 +187,7 @@ class ObjectTable:
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
             record.instance = record.code.cls(*args, **kwargs)
             check(record.instance, [self._objects[other].instance for other in given])
-            if record.code.users == 1:  # Searching the code takes long, so only its first object does.
+            if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
                 record.code.check_variables(record.instance)
             return record.info
 
@@ -195,7 +198,10 @@ class ObjectTable:
         return value(info)
 
     def reserve(self, command: Create) -> int:
-        """Add an object with an id and a name but no data, without running user code. It must be frozen afterwards."""
+        """Add an object with an id and a name but no data, without running user code.
+
+        The caller must then freeze the object's group.
+        """
         object_id = self.next_id
         self.next_id += 1
         full_name = ":".join((command.origin or command.class_name).rsplit(".", 1))
@@ -214,7 +220,10 @@ class ObjectTable:
         return record
 
     def creation_again(self, command: Construct) -> Create | Answer:
-        """Return a command that creates an unnamed object of an existing object's class, or else a refusal."""
+        """Return a ``Create`` command for a new, unnamed object of the same class as an existing object.
+
+        Return a refusal instead if the existing object is deleted, frozen or not loaded.
+        """
         record = self._objects.get(command.object_id)
         if record is None or not _is_running(record.group):
             return _unusable(command.object_id, record)
@@ -223,9 +232,12 @@ class ObjectTable:
         return Create(*creation, about=info.about)
 
     def replace_by_last(self, object_id: int) -> int:
-        """Give an object the instance of the object that was created last. Delete the latter, and return its id."""
+        """Move the instance of the most recently created object into the object ``object_id``.
+
+        The most recently created object is then deleted, and its id is returned.
+        """
         record, last = self._objects[object_id], self._objects[self.next_id - 1]
-        # The old instance goes, and with it all values of the classes that it was given.
+        # The old instance is discarded, so the group no longer needs the classes that it received in arguments.
         if len(record.group.objects) == 1 and len(last.group.objects) == 1:
             self._set_codes(record.group, last.group.codes)
         self._merge(record.group, last.group)
@@ -235,7 +247,10 @@ class ObjectTable:
         return last.info.object_id
 
     def delete(self, object_id: int) -> bool:
-        """Delete an object, and its code with the last group that uses it. Returns False if there is no such object."""
+        """Delete an object. Return False if there is no such object.
+
+        The object's code is dropped when no group uses it any more.
+        """
         record = self._objects.pop(object_id, None)
         if record is None:
             return False
@@ -279,7 +294,8 @@ class ObjectTable:
     def _reachable(self, record: Record, given: Iterable[int]) -> Callable[[], values.Objects]:
         """Return a function that lists the replicated objects which a method's result may contain.
 
-        These are the objects of its group. For a read, which merges no groups, add the groups of the objects ``given``.
+        These are the objects in the group of ``record``. A read does not merge groups, so for a read the list also
+        includes the groups of the objects ``given`` as arguments.
         """
 
         def reachable() -> values.Objects:
@@ -336,11 +352,14 @@ class ObjectTable:
         return parked
 
     def has_waiting(self) -> bool:
-        """Return whether guarded calls wait in any object."""
+        """Return whether a call waits for its ``@when`` guard in any object."""
         return len(self._waiting) > 0
 
     def may_be_ready(self, object_id: int | None) -> list[int]:
-        """Return the objects whose guards may have become true by a command on ``object_id``. None means any object."""
+        """Return the ids of the objects in which a command on ``object_id`` may have made a waiting call's guard true.
+
+        If ``object_id`` is None, the command may have changed any object.
+        """
         if object_id is None:
             return list(self._waiting)
         record = self._objects.get(object_id)
@@ -374,7 +393,10 @@ class ObjectTable:
         return entered(CallContext(ReadOnlyEffects(self._effects), 0, 0, "", record.info.object_id))
 
     def _guard_holds(self, record: Record, call: Call, given: list[int]) -> bool:
-        """Evaluate the guard of a call, and append the objects among the arguments that it sees to ``given``."""
+        """Evaluate the guard of a call.
+
+        If the guard sees the call's arguments, the ids of the replicated objects among them are appended to ``given``.
+        """
         mark(record.info.object_id, f"the guard of {record.info.class_name}.{call.method}")
         guard = _guard_of(record, call)
         if not guard.sees_arguments:
@@ -392,7 +414,10 @@ class ObjectTable:
     def _storable_arguments(
         self, record: Record, call: Call, given: list[int]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Like ``_arguments``, for a method that may store them: the objects and classes in them join its group."""
+        """Decode arguments like ``_arguments``, but for a method that may store them.
+
+        The replicated objects and the classes in the arguments join the group of ``record``.
+        """
         table = self._table(record)
         arguments = table.arguments(call.args, self._resolver(given), call.values)
         if given and self._link(record, given):  # The group has other classes now, and perhaps other instances.
@@ -426,12 +451,15 @@ class ObjectTable:
         return self._objects.get(object_id)
 
     def group(self, object_id: int) -> Group | None:
-        """Return the group of an object. A deleted object has a group as long as that group may refer to its state."""
+        """Return the group of an object.
+
+        A deleted object keeps its group for as long as the group may still refer to the object's state.
+        """
         record = self._objects.get(object_id)
         return self._deleted.get(object_id) if record is None else record.group
 
     def group_of(self, object_id: int) -> tuple[int, ...]:
-        """Return the ids of the existing objects in an object's group, if it has one, in order of creation."""
+        """Return the ids of the existing objects in an object's group, oldest first; empty if it has no group."""
         group = self.group(object_id)
         return () if group is None else tuple(sorted(group.objects))
 
@@ -449,18 +477,24 @@ class ObjectTable:
             self._waiting.pop(object_id, None)
 
     def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
-        """Unpickle a group's data unless they are loaded, and return its targets. Raises whatever unpickling raises."""
+        """Unpickle a group's data, unless they are loaded already. Raises whatever unpickling raises.
+
+        Return the unpickled waiters, alarms, grants and primitives that sessions and deadlines refer to.
+        """
         if group.data is None:
             return []
         loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
         group.install(*loaded)
-        # The data were loaded without the code for another Python.
+        # The data did not need the code that was compiled for another version of Python, so drop that code.
         if not all(code.is_runnable for code in group.codes):
             self._set_codes(group, [code for code in group.codes if code.is_runnable])
         return loaded.targets
 
     def replace_group(self, new: Group) -> None:
-        """Replace the groups that have the objects of ``new`` by ``new``. Objects deleted here stay deleted."""
+        """Install the group ``new`` in place of the groups that now contain its objects.
+
+        Objects that this table has already deleted stay deleted.
+        """
         new.codes = tuple(map(self.library.adopt, new.codes))
         for object_id in [each for each in new.objects if each not in self._objects]:
             new.deleted[object_id] = Deleted.of(new.objects.pop(object_id).info)
@@ -506,7 +540,10 @@ class ObjectTable:
         return garbage
 
     def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
-        """Return the objects that no object with a handle refers to. Forget deleted objects that left no trace."""
+        """Return the ids of the objects that cannot be reached from any object that is permanent or has a handle.
+
+        Also forget the deleted objects whose instance and primitives are no longer referred to.
+        """
         writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
         if group.deleted:
             left = writer.reached_from(group, group.objects, targets)
@@ -555,12 +592,12 @@ class ObjectTable:
     # Flags and names of methods.
 
     def is_readonly(self, object_id: int, method: str) -> bool:
-        """Return whether a method may run outside the log. A missing method may, since that only reports an error."""
+        """Return whether a method may run as a read. True for a missing method, whose call only reports an error."""
         record = self._objects.get(object_id)
         return record is None or bool(record.info.methods.get(method, _READONLY) & _READONLY)
 
     def gives_back(self, command: Call) -> bool:
-        """Return whether the method gives back what its caller took."""
+        """Return whether the called method gives back a grant, as ``release`` does."""
         record = self._objects.get(command.object_id)
         return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
 
@@ -637,7 +674,10 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
 
 
 def raised(error: BaseException) -> Answer:
-    """Encode an exception as an answer. Raises MissingCode again, which depends on the replica and not on the log."""
+    """Encode an exception as an answer.
+
+    MissingCode is raised again instead, because it depends on what this replica has installed, and not on the log.
+    """
     if type(error) is values.MissingCode:
         raise error
     if type(error) is _CommandRefused:

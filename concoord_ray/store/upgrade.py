@@ -4,7 +4,7 @@ The group does not change before the swap, and the swap runs no user code. So a 
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
-that remains in use is linked to the new classes.
+that remains in use is changed to refer to the new classes.
 """
 
 from __future__ import annotations
@@ -33,18 +33,21 @@ from concoord_ray.store.code import LOCAL, Code, Library
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer
 from concoord_ray.store.groups import Group, InboundReferences, Record
 
-#: A budget with which a digest samples nothing.
+#: A budget so large that a digest covers the whole value instead of a sample.
 _UNLIMITED = 1 << 40
 
 
 def is_known(record: Record, command: Upgrade) -> bool:
-    """Return whether an object has, or once had, every class version that an upgrade sends. Never if it is forced."""
+    """Return whether an object has, or once had, every class version that an upgrade sends.
+
+    The result is always False for a forced upgrade.
+    """
     known = {record.info.about.class_id, *(class_id for class_id, _ in record.history)}
     return not command.force and known.issuperset((command.about.class_id, *command.classes))
 
 
 def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects, inbound: InboundReferences) -> None:
-    """Give an object a new class. Raises whatever user code raises; nothing has changed then."""
+    """Give an object a new class. If user code raises, the error propagates and nothing has changed."""
     about, object_id = record.info.about, record.info.object_id
     is_same = command.about.class_id == about.class_id
     is_recompiled = bool(about.source) and about.source == command.about.source and about.python != command.about.python
@@ -79,8 +82,9 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
 def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, inbound: InboundReferences) -> None:
     """Prepare a group for a merge with another group, whose classes are ``names``.
 
-    If both have a class of the same full name and fields, and this group only stores instances of it, then these
-    instances get the other group's version. So equal keys of the two groups are still equal after the merge.
+    Say that both groups have a class with the same full name and the same fields, and that this group only stores
+    instances of the class, without using it in its code. These instances are then converted to the other group's
+    version of the class. So keys that were equal in the two groups are still equal after the merge.
     """
     stored = {full_name: cls for code in group.codes for full_name, cls in code.names.items() if full_name in names}
     changes = {full_name: names[full_name] for full_name, cls in stored.items() if cls is not names[full_name]}
@@ -106,7 +110,10 @@ class _Migrating(ReadOnlyEffects):
 
 
 class _NeedsDefaults(Exception):
-    """A class has new fields whose defaults are no class attributes, so the slower unpickler has to set them."""
+    """Raised to load the data again with the slower unpickler, which sets the defaults of a class's new fields.
+
+    That is needed if instances cannot get those defaults from class attributes.
+    """
 
 
 class Rebuild(Reader):
@@ -160,7 +167,10 @@ class Rebuild(Reader):
         return loaded
 
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
-        """Unpickle the ``migrate`` function. The group retains its classes, since it may store their instances."""
+        """Unpickle the ``migrate`` function.
+
+        The classes that arrive with it are added to the group's code, because ``migrate`` may store instances of them.
+        """
         table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
         function: Callable[[Any], Any] = table.load(pickled)
         for cls in table.classes():
@@ -195,7 +205,8 @@ class Rebuild(Reader):
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        # Otherwise other objects use the new code already, and own its variables.
+        # Copy the variables only if no other object uses the new code yet. Otherwise the variables belong to those
+        # objects.
         if self._replaced and self._codes[0].users == 1:
             parts = self.parts(self._codes[0])
             for name in self._stored[self._replaced].changed:
@@ -209,7 +220,7 @@ class Rebuild(Reader):
         return super()._unpickler(file, makers)
 
     def _keep(self, code: Code) -> Code:
-        """Return the ``Code`` for an object that is not upgraded: its old one, linked to the new classes."""
+        """Return the ``Code`` for an object that is not upgraded: its old code, changed to use the new classes."""
         full_name = code.stored.full_name
         if not code.is_runnable and full_name in self._names:
             code = self._library.code_of(self._names[full_name])
@@ -219,7 +230,7 @@ class Rebuild(Reader):
         return self._add(code)
 
     def _linked(self, cls: Any) -> Any:
-        """Return an old class; or, if it uses a class that is replaced, a copy of it that uses the new class."""
+        """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
         pickled, version = ChunkedBytes(), sent_version(cls)
         StatePickler(pickled).dump(cls)
         others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
@@ -266,10 +277,10 @@ class Rebuild(Reader):
         return self._use(self._linked(self._library.load(code).classes[class_id]))
 
     def _part(self, code_id: bytes, name: str) -> Any:
-        """Return the value for a part of the old code that the data refer to.
+        """Return the replacement for a function or variable of the old code that the data refer to.
 
         A function is replaced by the new code's function of the same name, and a variable by the new code's variable if
-        that has an equal value. Otherwise the result is a copy of the old part.
+        that has an equal value. Otherwise the result is a copy of the old function or variable.
         """
         for code in self._codes:
             values = self.parts(code).values
@@ -287,7 +298,10 @@ class Rebuild(Reader):
         return self._resolved[key]
 
     def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
-        """Return fresh globals for old functions. Unpickling fills them, and must not change those of the new code."""
+        """Return fresh globals for old functions.
+
+        Unpickling writes to the dict, so it must not be the new code's globals.
+        """
         return {"__name__": name.partition(":")[0]}
 
     @override
@@ -303,7 +317,7 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
-    """Raise TypeError if values would land in the wrong fields of a new class, or different keys would become one."""
+    """Raise TypeError if values would land in the wrong fields of a new class, or distinct keys would be equal."""
     new = fields_of(cls)
     if not old or new == old:
         return

@@ -20,7 +20,7 @@ from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.sessions import Session
 
-#: Most holders and waiters in one answer.
+#: The maximum number of holders and waiters that one answer lists.
 MOST_ROWS = 2_000
 #: Characters shown of an object's repr.
 _SHOWN = 2_000
@@ -31,11 +31,11 @@ _BRIEF = 100
 def uses(
     sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None], limit: int, only: int | None = None
 ) -> tuple[int, tuple[ObjectUse, ...]]:
-    """Count the objects in which these sessions hold or wait for something, and report on ``limit`` of them.
+    """Count the objects in which these sessions hold a grant or wait, and report on up to ``limit`` of the objects.
 
     The objects with the most waiting calls come first. Each report lists at most ``limit`` holders and ``limit``
-    waiters. If ``only`` is the id of a session, it lists only those of that session. ``find`` returns an object by its
-    id.
+    waiters. If ``only`` is the id of a session, the reports list only the holders and waiters of that session. ``find``
+    returns an object by its id.
     """
     by_object: dict[int, list[Primitive]] = {}
     for primitive in _in_use(sessions):
@@ -44,7 +44,7 @@ def uses(
         object_id: sum(len(queue) for primitive in primitives for queue in primitive._wait_queues())
         for object_id, primitives in by_object.items()
     }
-    # Leave out objects without holders or waiters. Such an object can be listed here because a call that began in it
+    # Leave out objects without holders or waiters. Such an object can be in ``waits`` because a call that began in it
     # now waits in the queues of other primitives: for several locks, or for the lock of its condition.
     busy = [each for each, count in waits.items() if count or any(one._held()[0] for one in by_object[each])]
     room = MOST_ROWS
