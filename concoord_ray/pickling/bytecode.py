@@ -21,7 +21,7 @@ _SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
 
 
 class Variables(NamedTuple):
-    """The values that a function can reach without being given them, by name. They are pickled with the function."""
+    """The globals, defaults and closure variables of a function, by name. They are pickled with the function."""
 
     #: The globals that it uses, in alphabetical order.
     globals: dict[str, Any]
@@ -60,7 +60,8 @@ def changed_by(code: CodeType) -> Iterator[str]:
 
     For ``Stock.sold += 1`` that is "sold", and for ``CACHE[key] = value`` it is "CACHE". Such variables look like
     constants, but are counters, registries or caches, so their values must not be part of a class's version. Attributes
-    that are set on ``self`` or on another local variable are left out. The search knows only names, not objects.
+    that are set on ``self`` or on another local variable are left out. The search looks only at names in the bytecode,
+    and does not know which objects they refer to.
     """
     for each in nested_code(code):
         yield from _changed_in(list(dis.get_instructions(each)))

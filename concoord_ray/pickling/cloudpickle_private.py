@@ -34,14 +34,15 @@ make_typevar: Callable[..., Any] = cloudpickle._make_typevar
 #: (empty class or enum, (attributes, slots)) -> the class, now with its attributes
 fill_class: Callable[..., Any] = cloudpickle._class_setstate
 
-#: The position of the class id among the arguments of each function that has one. cloudpickle draws the id at random,
-#: and with None it creates a class that it does not remember. Our picklers put a ``Version`` there.
+#: The position of the class id among the arguments of each function that has one. cloudpickle normally draws the id at
+#: random. If the id is None, cloudpickle creates the class without adding it to its table of classes. Our picklers put
+#: a ``Version`` in place of the id.
 CLASS_ID_POSITION = {make_empty_class: 4, make_empty_enum: 5, make_typevar: 5}
 
 #: cloudpickle's reducers, by type.
 REDUCERS: Mapping[type, Callable[[Any], Any]] = cloudpickle.Pickler._dispatch_table
 reduce_typevar: Callable[[Any], Any] = cloudpickle._typevar_reduce
-#: Returns the names of all slots of a class, as pickle sees them.
+#: Returns the names in a class's ``__slots__``, including inherited ones, as pickle sees them.
 slot_names: Callable[[type], list[str]] = vars(copyreg)["_slotnames"]
 
 
@@ -51,7 +52,7 @@ def pickled_name(function: Callable[..., Any]) -> tuple[str, str]:
 
 
 def pickles_by_value(code: Any) -> bool:
-    """Return whether cloudpickle would copy a class, function, module or other named object, and not just name it."""
+    """Return whether cloudpickle pickles a class, function, module or other named object by value, not by name."""
     if issubclass(type(code), (type, FunctionType, ModuleType)):
         return not cloudpickle._should_pickle_by_reference(code)
     found = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
@@ -64,7 +65,10 @@ def has_class_id(cls: type) -> bool:
 
 
 def global_names(code: CodeType) -> Collection[str]:
-    """Return the names of the globals that bytecode uses, also in nested functions. These are pickled with it."""
+    """Return the names of the globals that bytecode uses, also in nested functions.
+
+    These globals are pickled with the function.
+    """
     names: Collection[str] = cloudpickle._extract_code_globals(code)
     return names
 
@@ -81,7 +85,7 @@ def with_globals(reduction: Any, namespace: Any) -> Any:
 
 
 def with_own_cells(reduction: Any, function: FunctionType) -> Any:
-    """Return the reduction of a function, changed so that it has the cells of the closure, and not their values.
+    """Return the reduction of a function, changed to pickle the closure's cells instead of their values.
 
     Two nested functions that share a variable then still share it when they are restored.
     """

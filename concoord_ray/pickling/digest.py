@@ -1,7 +1,7 @@
 """Compute the digest of any Python value: 16 bytes that are equal for equal values, in every process.
 
 Replicas compare the digests of their objects and replies to notice that they have diverged. The version of a class is a
-digest too. A digest has a budget, so a large value is sampled.
+digest too. A *budget* limits the work for one digest, so only a sample of a large value is hashed.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ MAX_DEPTH = 100
 #: A set has no order, so it cannot be sampled. It is digested whole if it fits into the remaining budget, and otherwise
 #: contributes only its size. A set of plain values may exceed the budget by this factor.
 SET_FACTOR = 16
-#: A dict or deque is sampled among this many of its newest entries. Skipping an entry writes to its reference count,
-#: which copies a memory page that is shared with the standby process. Skipping a million entries would pause all calls
-#: for up to a second.
+#: A dict or deque is sampled among this many of its newest items. Skipping an item writes to its reference count, which
+#: copies a memory page that is shared with the standby process. Skipping a million items would pause all calls for up
+#: to a second.
 REACH = 10_000
 
 PLAIN = frozenset(map(identity, PLAIN_TYPES))
@@ -45,7 +45,9 @@ _T = TypeVar("_T")
 
 
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
-    """Return 16 bytes that are equal for equal values, and differ for others unless the difference was not sampled.
+    """Return a 16-byte hash of a value. Equal values have equal hashes, in every process.
+
+    Different values have different hashes, unless the value is so large that the difference is outside the sample.
 
     ``budget`` limits the work. Each value costs one unit, and so do every 64 characters of a text. ``seed`` chooses the
     sample, and must be the same on all replicas. ``instead`` may return a list of values to digest in place of an
@@ -64,8 +66,8 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
     The only user code that runs is the code that pickle would call, such as ``__getstate__``. If it raises, the object
     contributes only its type.
 
-    A container that exceeds the budget contributes its size and as many entries as the budget allows. The seed chooses
-    the first of these entries.
+    A container that exceeds the budget contributes its size and as many consecutive items as the budget allows. The
+    seed chooses where these items start.
     """
     walk = _Walk(seed, instead)
     try:
@@ -78,7 +80,7 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
 
 
 def spread(seed: int, salt: int, size: int) -> int:
-    """Return a pseudo-random position below ``size``. Evenly spaced seeds cover all positions evenly (SplitMix64)."""
+    """Return a pseudo-random index below ``size``, by SplitMix64. Evenly spaced seeds cover all indexes evenly."""
     mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
     mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
@@ -101,8 +103,8 @@ def _queued(value: Any, start: int, stop: int) -> list[Any]:
     return list(islice(entries, start, stop))
 
 
-#: For each container: a function that returns its length, and one that returns its entries between two positions. A
-#: dict or deque with more than ``REACH`` entries is read from its newest entry backwards.
+#: For each container: a function that returns its length, and one that returns its items between two indexes. A dict or
+#: deque with more than ``REACH`` items is read from its newest item backwards.
 _CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], list[Any]]]] = {
     "list": (list.__len__, lambda value, start, stop: list.__getitem__(value, slice(start, stop))),
     "tuple": (tuple.__len__, lambda value, start, stop: list(tuple.__getitem__(value, slice(start, stop)))),
@@ -113,7 +115,7 @@ _CONTAINERS: dict[str, tuple[Callable[[Any], int], Callable[[Any, int, int], lis
     "collections.deque": (deque.__len__, _queued),
 }
 _SETS: dict[str, Any] = {"set": set, "frozenset": frozenset}
-#: Functions that return all items in one dimension.
+#: For each array type, a function that returns the array's items as a flat sequence.
 _ARRAYS: dict[str, Callable[[Any], Any]] = {
     "numpy.ndarray": lambda array: array.flat,
     "torch.Tensor": lambda tensor: tensor.detach().flatten(),
@@ -156,7 +158,10 @@ _BUILTIN = {identity(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple
 
 
 def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
-    """Return the names and values in a pickled state, sorted by name. A state of another form stays whole."""
+    """Return the names and values in a pickled state, sorted by name.
+
+    A state that is not a dict of attributes is returned as a single value.
+    """
     if state is None:
         return []
     if type(state) is tuple and len(state) == 2 and type(state[1]) is dict:  # Attributes and slots.
@@ -168,7 +173,7 @@ def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
 
 
 def _plain(value: Any) -> bytes:
-    """Return the token of a value of one of ``PLAIN_TYPES``."""
+    """Return the bytes to hash for a value whose type is in ``PLAIN_TYPES``."""
     try:
         return encode_plain(value)
     except OverflowError:  # An int of more than 64 bits.
@@ -190,11 +195,14 @@ class _Walk:
         self._seed = seed
         self._instead = instead
         self._kinds = _BUILTIN.copy()
-        #: The depth of each object that is being walked.
+        #: The nesting level of each object that is being walked, by identity.
         self._open: dict[int, int] = {}
 
     def add(self, value: Any, budget: int) -> int:
-        """Add the tokens of a value. Return the cost, which is at most ``budget``. The budget must be at least 1."""
+        """Append the bytes to hash for a value to ``tokens``, and return how much of the budget that used.
+
+        ``budget`` must be at least 1, and is never exceeded.
+        """
         if identity(type(value)) in PLAIN:
             return self._add_plain(value, budget)
         at, depth = identity(value), len(self._open)
@@ -224,7 +232,7 @@ class _Walk:
         return budget - left
 
     def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
-        """Return the state that a snapshot would save of an object, except for the entries of a container."""
+        """Return the state that a snapshot would save of an object, except for the items of a container."""
         cls = type(value)
         try:
             if issubclass(cls, type):
@@ -253,7 +261,7 @@ class _Walk:
             return []
 
     def _sample(self, size: int, budget: int, cut: Callable[[int, int], Any]) -> Any:
-        """Return ``budget`` consecutive entries out of ``size``, wrapping around. The seed chooses the first."""
+        """Return up to ``budget`` consecutive items out of ``size``, wrapping around. The seed chooses the start."""
         start = spread(self._seed, len(self.tokens), size)
         return cut(start, start + budget) + cut(0, max(0, min(start, start + budget - size)))
 
@@ -286,11 +294,14 @@ class _Walk:
         for later, part in zip(reversed(range(len(parts))), parts, strict=True):
             if not left:
                 break
-            left -= self.add(part, max(1, left // 2, left - later))  # If the budget suffices, no entry is left out.
+            left -= self.add(part, max(1, left // 2, left - later))  # If the budget suffices, no item is left out.
         return budget - left
 
     def _add_set(self, size: int, elements: Iterable[Any], budget: int) -> int:
-        """Add elements whose order differs between replicas, by sorting their tokens. Return the cost."""
+        """Add the elements of a set, and return how much of the budget that used.
+
+        The order of a set differs between replicas, so the bytes of its elements are sorted.
+        """
         self.tokens.append(encode_plain(size))
         found = list(elements) if size <= SET_FACTOR * budget else []
         if _are(PLAIN, found):
@@ -311,7 +322,10 @@ class _Walk:
 
 
 def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
-    """Return at most ``limit`` of the objects. Each seed selects others, so that all are selected before long."""
+    """Return at most ``limit`` of the objects.
+
+    Different seeds select different objects, so every object is selected before long.
+    """
     if len(objects) <= limit:
         return list(objects)
     start = spread(seed, 0, len(objects))

@@ -1,8 +1,8 @@
-"""Pickle enums that are sent by value, and their members.
+"""Pickle enums that are sent by value, and their enum members.
 
-Enums are open, as in Protocol Buffers. Say that release 2 adds ``Colour.PINK``, and release 1 reads it. It gets a
-member with that name and value, which equals only itself, and which iteration over ``Colour`` does not show. When
-release 1 passes the member on to release 2, it is the ordinary ``Colour.PINK`` again.
+Enums are open, as in Protocol Buffers. Say that release 2 of a program adds ``Colour.PINK``, and release 1 reads that
+value. Release 1 gets an enum member with that name and value, which equals only itself, and which iteration over
+``Colour`` does not show. When release 1 passes the member on to release 2, it is the ordinary ``Colour.PINK`` again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from concoord_ray.protocol.tags import stored
 
-#: The attribute in which an enum caches the members that only its other versions have, by name.
+#: The attribute in which an enum caches the enum members that only its other versions have, by name.
 _UNKNOWN = "__concoord_unknown__"
 #: The key in an enum's pickled state under which the attributes of its members are stored, by member name.
 _ATTRIBUTES = ""
@@ -39,7 +39,7 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
 
 
 def _data_of(member: enum.Enum) -> tuple[Any, ...]:
-    """Return the arguments that create the int, str or other value that a member of a mixed-in enum also is."""
+    """Return the arguments that recreate an enum member's mixed-in value, such as the int of an ``IntEnum`` member."""
     cls: Any = type(member)
     kind = cls._member_type_
     if hasattr(kind, "__getnewargs__"):
@@ -79,7 +79,7 @@ def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
 
 
 def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
-    """Return how to pickle a member of an enum. ``names`` are the names of all members of that enum."""
+    """Return the ``__reduce__`` tuple for an enum member. ``names`` are the names of all members of its enum."""
     cls, value = type(member), member._value_
     if "_sent_" in vars(member):
         return member_of, (cls, *member._sent_)
@@ -94,11 +94,12 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
 
 @stored("member_of")
 def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tuple[str, ...]) -> Any:
-    """Return the member of ``cls`` that corresponds to a member of the writer's version of the enum.
+    """Return the enum member of ``cls`` that corresponds to a pickled member of another version of the enum.
 
-    ``parts`` has the name and value of the writer's member, or of each single flag in it. ``names`` are the names of
-    all the writer's members. Members are matched by name first, because ``auto()`` renumbers them. Failing that, a
-    member with the same value is taken as renamed, if the writer did not know its name.
+    ``parts`` has the name and value of the pickled member, or of each single flag in it. ``names`` are the names of all
+    members in the version that was pickled. Members are matched by name first, because ``auto()`` renumbers them. If
+    the name is unknown, a member of ``cls`` with the same value counts as a renaming, provided that its name is not in
+    ``names``.
     """
     members = cls.__members__
     known = []

@@ -1,7 +1,7 @@
 """Convert values between two versions of a class that have different fields (see ``versions.fields_of``).
 
-If release 2 adds ``region: str = "eu"`` to ``Key``, then its ``Key("tea")`` converts to the old class, and back. Its
-``Key("tea", "us")`` does not, because it would then equal ``Key("tea")``.
+Say that release 2 of a program adds ``region: str = "eu"`` to ``Key``. The new ``Key("tea")`` then converts to the old
+class, and back. The new ``Key("tea", "us")`` does not convert, because the result would equal ``Key("tea")``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
 
 
 def has_fixed_layout(cls: type) -> bool:
-    """Return whether instances of a class store their fields in a tuple or in slots, and not in a ``__dict__``."""
+    """Return whether instances of a class store their fields in a tuple or ``__slots__``, not in a ``__dict__``."""
     return issubclass(cls, tuple) or any(vars(base).get("__slots__") for base in cls.__mro__)
 
 
@@ -33,8 +33,8 @@ def known_fields(cls: type) -> tuple[str, ...]:
 def as_instance_of(cls: Any, value: Any) -> Any:
     """Return a value as an instance of ``cls``, which is another version of its class. The value itself may be reused.
 
-    Return None if the value does not fit: either ``cls`` lacks a field that is not at its default, or ``cls`` has
-    another field that has no default.
+    Return None if the value cannot be converted. That is the case if the value has a field that ``cls`` lacks and that
+    is not at its default, or if ``cls`` has an additional field without a default.
     """
     theirs, ours, defaults = known_fields(type(value)), known_fields(cls), defaults_of(type(value))
     given = {
@@ -64,7 +64,10 @@ def _is_same(given: Any, default: Any) -> bool:
 
 
 def defaults_of(cls: Any) -> dict[str, Any]:
-    """Return the defaults of a class's fields. Only builtin containers are used as factories: others may be random."""
+    """Return the defaults of a class's fields.
+
+    A ``default_factory`` is called only if it is a builtin container type, because other factories may be random.
+    """
     if issubclass(cls, tuple):
         return dict(getattr(cls, "_field_defaults", {}))
     defaults = {}

@@ -1,15 +1,15 @@
 """Decide which class a replica uses for a class that arrives in a pickle.
 
-Say that release 1 has stored a ``shop.Key`` in a map, and release 2 looks it up with its own, edited ``shop.Key``. The
-lookup must find the entry. So within a group of objects, a class is identified by its **full name**: its module and
-qualified name. An arriving value becomes an instance of the group's class of that name. If the called object's code
-uses such a class, that is the one. Otherwise it is the first version that the group received. Only an upgrade changes
-this choice. Each group chooses for itself, so the ``__main__.Key`` of two teams never meet. A class that was defined in
-a function has no full name, and is identified by its version.
+Say that release 1 of a program has stored a ``shop.Key`` in a map, and release 2 looks it up with its own, edited
+``shop.Key``. The lookup must find the item. So within a group of objects, a class is identified by its **full name**:
+its module and qualified name. An arriving value becomes an instance of the group's class of that name. If the called
+object's code uses a class of that name, that class is chosen. Otherwise the first version that the group received is
+chosen. Only an upgrade changes this choice. Each group chooses for itself, so the ``__main__.Key`` classes of two teams
+are never mixed up. A class that was defined in a function has no full name, and is identified by its version.
 
 A value **fits** into another version of its class if all fields that only one version has are at their defaults.
 Otherwise different values would compare equal after the conversion. A value that does not fit keeps its own version of
-the class if the group only stores it. It is refused if the object's code uses the class.
+the class if the group only stores it. The value is refused if the object's code uses the class.
 
 Groups that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
 process, and would reset its attributes whenever the class arrived again.
@@ -53,7 +53,10 @@ Resolve = Callable[[Any, Any], Any]
 
 
 class ClassTable:
-    """Resolves the classes in pickles for one group. It changes none of its arguments, so reads can use it."""
+    """Resolves the classes in pickles for one group.
+
+    It never modifies the mappings that it is given, so reads can use it.
+    """
 
     def __init__(
         self,
@@ -80,12 +83,12 @@ class ClassTable:
         #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
         self._empty: set[type] = set()
-        #: For each class that arrived with other fields than the group's preferred one: the group's classes of that
-        #: name.
+        #: The group's classes, by full name, for each class that arrived with different fields from the group's
+        #: preferred version.
         self._edited: dict[str, list[type]] = {}
 
     def makers(self) -> Makers:
-        """Return the ``makers`` of an ``Unpickler``."""
+        """Return the functions that an ``Unpickler`` calls, instead of those named in the pickle, to get classes."""
         return {
             KNOWN: self._known,
             IMPORTED: self._import,
@@ -98,7 +101,11 @@ class ClassTable:
         return [each for each in self.received.values() if issubclass(type(each), type)]
 
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
-        """Unpickle a value. Raises ValueError if it does not fit the classes of the object's code."""
+        """Unpickle a value.
+
+        Raises ValueError if it contains an instance that cannot be converted to the version of its class that the
+        object's code uses.
+        """
         loaded = Unpickler(io.BytesIO(data), self.makers, resolve).load()
         if not self._edited:
             return loaded
@@ -107,7 +114,10 @@ class ClassTable:
     def arguments(
         self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Decode what ``encode_arguments`` returned. ``values`` are the pickled values of the placeholders."""
+        """Decode what ``encode_arguments`` returned.
+
+        ``values`` has the pickled value for each ``Placeholder`` among the arguments.
+        """
         if (plain := plain_arguments(data)) is not None:
             return plain
 
@@ -152,8 +162,8 @@ class ClassTable:
     def _linked(self, version: Version) -> Version:
         """Return the version that an arriving class has in this group.
 
-        If ``Order`` uses ``Key``, and the group has another version of ``Key``, then ``Order`` is linked to the group's
-        ``Key``. That makes it another class than the one that was sent, so it gets another id.
+        Say that ``Order`` uses ``Key``, and the group has another version of ``Key``. The arriving ``Order`` then uses
+        the group's ``Key``. So it differs from the class that was sent, and gets a different id.
         """
         uses = []
         for full_name, sent in version.uses if self._names else ():
@@ -186,7 +196,7 @@ class ClassTable:
         return cls
 
     def _converted(self, value: Any) -> Any:
-        """Return a value as an instance of the group's first class of that name into which it fits."""
+        """Convert a value to the group's first version of its class that can represent all the value's fields."""
         version = sent_version(type(value))
         if version is None or version.full_name not in self._edited:
             return value

@@ -1,23 +1,23 @@
 """Pickle objects that share memory or variables, so that they still share them after a restore.
 
 Say that an object has ``self.row = self.table[0]``. Pickle would copy the row. On a restored replica a change of the
-table would then not show in the row, and restored replicas could outvote the replicas that are right. So a view is
-written as a reference to its *owner*, the object that owns the memory, and its offset there. Where that is not
-possible, the view is refused.
+table would then not show in the row, and restored replicas could outvote the replicas that are right. So an array view
+is written as a reference to its *base*, the array or buffer that owns the memory, and an offset into the base. Where
+that is not possible, pickling the array view raises TypeError.
 
-- **NumPy arrays.** The owner is written once, and is restored as an owner with the same strides, so that ``resize`` and
-  ``reshape`` behave as before. An array on other memory, such as a mapped file, is written as a copy. It is refused if
-  anything else in the state may change that memory.
+- **NumPy arrays.** The base array is written once, and is restored as an array that owns its memory and has the same
+  strides, so that ``resize`` and ``reshape`` behave as before. An array on other memory, such as a mapped file, is
+  written as a copy. It is refused if anything else in the state may change that memory.
 - **PyTorch tensors** keep sharing their storage. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
 - **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
 - A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences need
-  no help: pickle writes them as their sequence and a position.
+  no help: pickle writes them as their sequence and an index.
 
 This module imports none of those packages. A process that has such an object has already imported its package.
 
-Two kinds of sharing are lost: a ``__dict__`` that two objects have in common, and the identity of a NaN, by which
-``in`` finds it in a list.
+Two kinds of sharing are lost. One is a ``__dict__`` that two objects have in common. The other is the identity of a
+NaN, which matters because ``nan in values`` is true only for the very same NaN object.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ Reducer = Callable[[Any], Any]
 
 _BUFFERS = (bytearray, bytes, array.array)
 _DICT_VIEWS = [getattr(base(), name)() for base in (dict, OrderedDict) for name in ("keys", "values", "items")]
-#: Types that look into another object, and that pickle or cloudpickle would silently replace by a copy.
+#: Types whose instances give access to another object's contents, and that pickle or cloudpickle would silently replace
+#: by a copy.
 _REFUSED = frozenset(
     {memoryview, type(iter(set()))}
     | {type(each) for view in _DICT_VIEWS for each in (view, iter(view), reversed(view))}
@@ -48,7 +49,7 @@ _REFUSED = frozenset(
 
 
 def reducers() -> dict[Any, Reducer]:
-    """Return the reducers for builtin types that look into other objects, by type."""
+    """Return the reducers for builtin types that expose another object's contents, such as ``memoryview``, by type."""
     return {
         **dict.fromkeys(_REFUSED, _refuse),
         CellType: _reduce_cell,
@@ -68,7 +69,10 @@ def _refuse(view: Any) -> NoReturn:
 
 
 def _reduce_cell(cell: CellType) -> Any:
-    """Reduce a variable of nested functions. Its value is set afterwards, since that may be a function that uses it."""
+    """Reduce a closure cell.
+
+    Its value is set in a second step, since the value may be a function that uses the cell.
+    """
     try:
         value = cell.cell_contents
     except ValueError:  # Unset.
@@ -90,10 +94,11 @@ class Memories:
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
         #: An array that NumPy has unpickled may be writable although a ``bytes`` object owns its memory. All arrays on
-        #: such an object are restored on one ``bytearray`` instead. This has (bytes, bytearray) by the identity of the
-        #: bytes.
+        #: such an object are restored on one ``bytearray`` instead. This dict maps the identity of the ``bytes`` object
+        #: to (bytes, bytearray).
         self._copies: dict[int, tuple[bytes, bytearray]] = {}
-        #: (begin, end, owner) of all memory that was written, in order and without overlaps.
+        #: (start address, end address, identity of the base object) of all memory that was written, sorted and without
+        #: overlaps.
         self._written: list[tuple[int, int, int]] = []
 
     def clear(self) -> None:
@@ -121,7 +126,7 @@ class Memories:
         return None if has_own_reduce and not _is_numpys(kind) else self._reduce_array
 
     def _reduce_array(self, value: Any) -> Any:
-        """Reduce an array that owns its memory to its contents, and a view to its owner and its offset there."""
+        """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
         numpy = self._numpy
         plain, owner = numpy.ndarray.view(value, numpy.ndarray), self._owner(value)
         if type(owner) is bytes:
@@ -144,7 +149,7 @@ class Memories:
         return _array_view, made, attributes, None, None, _set_attributes
 
     def _reduce_alone(self, value: Any, plain: Any) -> Any:
-        """Reduce an array whose owner cannot be pickled to a copy, as NumPy does."""
+        """Reduce an array to a copy, as NumPy does. This is for arrays whose base cannot be pickled."""
         if plain.flags.writeable and plain.size:
             reach = [(size - 1) * stride for size, stride in zip(plain.shape, plain.strides, strict=True)]
             first = _start_address(plain) + sum(min(0, far) for far in reach)
@@ -163,7 +168,7 @@ class Memories:
         return owner
 
     def _reduce_record(self, record: Any) -> Any:
-        """Reduce one item of a structured array. Unless it was copied, the item is a view of that array."""
+        """Reduce one item of a structured array. Unless it was copied, the item shares that array's memory."""
         if record.base is None:
             return record.__reduce__()
         return self._numpy.ndarray.__getitem__, (self._numpy.asarray(record), ())
@@ -175,7 +180,10 @@ class Memories:
         return _storage, (type(storage), pickle.PickleBuffer(_octets(storage)))
 
     def _record_memory(self, owner: Any, first: int, size: int) -> None:
-        """Record memory that is written as part of ``owner``. Raises TypeError if it overlaps with another owner's."""
+        """Record a range of memory that is pickled as part of the array or tensor storage ``owner``.
+
+        Raises TypeError if the range overlaps memory that was pickled as part of a different object.
+        """
         written = self._written
         after = bisect.bisect(written, (first, 0, 0))
         for begin, end, by in written[max(0, after - 1) : after + 1]:
@@ -192,7 +200,10 @@ def _is_numpys(kind: type) -> bool:
 
 
 def _reduce_typed_storage(storage: Any) -> Any:
-    """Reduce a typed storage, which each tensor creates anew, to the untyped one that tensors share."""
+    """Reduce a PyTorch ``TypedStorage`` to the ``UntypedStorage`` inside it.
+
+    Each tensor creates a new typed storage when it is pickled. Only the untyped storage is shared between tensors.
+    """
     return _typed_storage, (storage._untyped_storage, storage.dtype)
 
 
@@ -214,7 +225,10 @@ def _typed_storage(storage: Any, dtype: Any) -> Any:
 
 
 def _reduce_lazy(value: Any) -> Any:
-    """Reduce a copy-on-write object of pandas to a copy. A restored one would not know that its memory is shared."""
+    """Reduce a copy-on-write object of pandas to a copy.
+
+    If it shared memory after a restore, pandas would not know that it must copy before writing.
+    """
     make, args, *more = value.__reduce__()
     references = getattr(value, "refs", None) or getattr(value, "_references", None)
     pandas = sys.modules["pandas"]
@@ -282,7 +296,7 @@ def _array_view(
         view = numpy.ndarray.__new__(kind, shape, dtype, owner, offset, strides)
     else:
         owner_may = owner.flags.writeable
-        owner.flags.writeable = True  # A view can be writable although its owner is not.
+        owner.flags.writeable = True  # An array view can be writable although its base is not.
         memory = _memory(owner)
         if dtype.hasobject:
             view = _view_of_objects(memory, dtype, offset, shape, strides).view(kind)
@@ -295,7 +309,10 @@ def _array_view(
 
 
 def _view_of_objects(memory: Any, dtype: Any, offset: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> Any:
-    """Return a view that starts at an item or field: NumPy cannot create an array of objects from a buffer."""
+    """Return an array view of ``memory``, which holds Python objects, starting at the item or field at ``offset``.
+
+    This needs its own function because NumPy cannot create an array of objects from a buffer.
+    """
     item, within = divmod(offset, memory.dtype.itemsize)
     for name, (of_field, begin, *_) in (memory.dtype.fields or {}).items():
         if memory.dtype != dtype and (of_field, begin) == (dtype, within):

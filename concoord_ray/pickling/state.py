@@ -33,7 +33,7 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.introspection import identity, summary_of, type_name
 
 _OURS = __name__.partition(".")[0] + "."
-#: Characters of a path that are shown at either end.
+#: An error shows this many characters from each end of a long path to an attribute.
 _SHOWN_CHARACTERS = 100
 
 #: The methods that unpickling may call on any object.
@@ -68,7 +68,7 @@ def without_collections() -> Iterator[None]:
 
 
 class StatePickler(CodePickler):
-    """Pickles state, which may be a million objects, and keeps shared memory shared."""
+    """Pickles replicated state. It is fast enough for a million objects, and preserves the sharing of memory."""
 
     def __init__(self, file: Any) -> None:
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
@@ -95,7 +95,7 @@ class StatePickler(CodePickler):
 
 
 def named(info: ObjectInfo) -> str:
-    """Return class, id and name of an object, for errors."""
+    """Return the class, id and name of an object, for errors."""
     return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
 
 
@@ -120,7 +120,7 @@ class Fault(NamedTuple):
     """The reason why an object cannot be in a snapshot. It is the same on every replica, unless ``is_depth`` is set."""
 
     text: str
-    #: Path from the object to what cannot be pickled, as in ``self.jobs[3].lock``.
+    #: The path from the object to the value that cannot be pickled, as in ``self.jobs[3].lock``.
     path: str = "self"
     #: The object is nested too deeply for Python's stack. That depends on how much stack the replica has in use.
     is_depth: bool = False
@@ -138,7 +138,7 @@ def check(instance: Any, given: Iterable[Any]) -> None:
 
 
 def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
-    """Return instances by identity, as ``fault_of`` takes them."""
+    """Return a dict of the instances by their ``id()``, which is the form that ``fault_of`` takes."""
     return {identity(instance): instance for instance in instances}
 
 
@@ -146,9 +146,10 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
-    The object is pickled alone. Left out are the replicated objects in ``others``, classes that were sent by value, and
-    instances of this package's classes, which can be pickled unless a user has put something unpicklable into them. So
-    the cost of creating an object does not depend on the size of the objects that it was given.
+    The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
+    value. It also skips instances of this package's classes, which can be pickled unless a user has put something
+    unpicklable into them. So the cost of creating an object does not depend on the size of the objects that it was
+    given.
     """
     file = ChunkedBytes()
     pickler = _Excerpt(file, instance, others)
@@ -279,7 +280,7 @@ def _parts(parent: Any) -> Iterator[tuple[str, Any]]:
         for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
             yield from ((f".<{name}>", value) for value in gc.get_referents(cell))
     if came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType:
-        with contextlib.suppress(AttributeError):  # It has none.
+        with contextlib.suppress(AttributeError):  # It has no ``__dict__``.
             yield from ((f".{name}", value) for name, value in object.__getattribute__(parent, "__dict__").items())
     for name in slot_names(kind):
         with contextlib.suppress(AttributeError):  # Not set.
@@ -289,13 +290,13 @@ def _parts(parent: Any) -> Iterator[tuple[str, Any]]:
 def runs_to_restore(obj: Any) -> bool:
     """Return whether unpickling this object, or any other of its type, runs user code.
 
-    If so, a new snapshot is unpickled once as a trial, because the log is truncated in the belief that the snapshot can
-    be loaded. Loading may still fail on another node that lacks a file or a module. The error then names the object and
+    If so, a new snapshot is unpickled once as a test. The log is truncated after a snapshot, so the snapshot must be
+    loadable. Loading may still fail on another node that lacks a file or a module. The error then names the object and
     the code that raised.
 
     User code is all code that is neither Python's nor ours, whether it was sent or installed. Installed C code is
-    trusted, because arrays are common and large, and can be unpickled. User code does not only run in classes that
-    define how they are pickled:
+    trusted, because arrays are common and large, and can be unpickled. User code can run even for a class that does not
+    define how it is pickled:
 
     - A subclass of ``dict``, ``list`` or ``deque`` gets its items through its own methods, before it has its
       attributes.

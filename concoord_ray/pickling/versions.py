@@ -3,14 +3,14 @@
 A class is sent **by value**, with its bytecode, if it is not installed or belongs to the package of a replicated class.
 Other classes are sent by name.
 
-One class in the source becomes many class objects. Every process that imports the module, runs the script or reruns the
-notebook cell creates one, and Ray copies it again for its workers. All these class objects have the same ``Version``.
-It is a digest of the class's bytecode and constants, and of all other code that the class uses and that is sent by
-value too. So editing a class, or a helper function that it calls, makes a new version.
+One class in the source becomes many class objects. A new class object is created whenever a process imports the module,
+runs the script or reruns the notebook cell, and Ray makes further copies for its workers. All these class objects have
+the same ``Version``. The version is a hash of the class's bytecode and constants, and of all other code that the class
+uses and that is sent by value too. So editing a class, or a helper function that it calls, makes a new version.
 
-To be equal in all those processes, the digest leaves out line numbers, file names, docstrings, annotations of
-functions, and the name of the function in which a class was defined. Replicas treat two classes that are otherwise
-equal as one, for example two ``namedtuple("Point", "x y")`` of the same module.
+To be equal in all those processes, the hash leaves out line numbers, file names, docstrings, annotations of functions,
+and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
+for example two ``namedtuple("Point", "x y")`` of the same module.
 
 This module also replaces the caches and dispatchers of ``functools`` in replicated code. Python's own cannot be
 pickled. They would also make replicas differ: a replica that was just restored has an empty cache, and one that has
@@ -65,19 +65,20 @@ _NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
 #: Packages of replicated classes, which are sent by value even if they are installed.
 _pinned: set[str] = set()
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
-#: The budget for the digest of one attribute of a class, or of one global of a function.
+#: The hash of one class attribute, or of one global of a function, looks at no more than this many values.
 _BUDGET = 20_000
 
-#: The attributes with double underscores that are digested although they are not methods.
+#: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
 
-#: For each module that is sent by value, the names of its attributes that digested code uses.
+#: For each module that is sent by value, the names of its attributes that are used by code whose version was computed.
 _used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
 
 #: The attributes that importing gives to a module. They are never sent.
 _OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
 
-#: The qualified names of classes that are in no module. Ray's copy of ``Outer.Inner`` is just called ``Inner``.
+#: The reconstructed qualified names of classes that cannot be found in their module. They are needed because Ray's copy
+#: of ``Outer.Inner`` is just called ``Inner``.
 _copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
@@ -157,7 +158,7 @@ def is_dispatcher(function: FunctionType) -> bool:
 
 
 def reduce_dispatcher(function: Any) -> tuple[Any, ...]:
-    """Return how to pickle a dispatcher made by ``functools.singledispatch``, without its cache."""
+    """Return the ``__reduce__`` tuple for a function made by ``functools.singledispatch``, without its cache."""
     return _new_dispatcher, (), dict(function.registry), None, None, _fill_dispatcher
 
 
@@ -185,8 +186,8 @@ class Version(NamedTuple):
     fields: tuple[str, ...] = ()
 
 
-#: For each class: the ``_methods`` that it had when its version was computed, and that version. A class that was
-#: received has None for its methods, since its version never changes.
+#: For each class: the ``_methods`` that it had when its version was computed, and that version. For a class that was
+#: unpickled, the methods are None, since its version never changes.
 _versions: WeakKeyDictionary[Any, tuple[tuple[int, ...] | None, Version]] = WeakKeyDictionary()
 
 
@@ -200,7 +201,10 @@ def pin(module: str) -> None:
 
 
 def ship_by_value(package: str) -> bool:
-    """Return whether a top-level package is pinned or not installed. If so, have cloudpickle copy it."""
+    """Return whether a top-level package is sent by value, and if so, register it with cloudpickle.
+
+    A package is sent by value if it is not installed, or if ``pin`` was called for it.
+    """
     if package not in _by_value:
         module = sys.modules.get(package)
         if module is None:
@@ -228,7 +232,10 @@ def _installed_in(folder: Path) -> frozenset[str]:
 
 
 def is_compiled(module: Any) -> bool:
-    """Return whether a module is an extension module inside a package that is sent by value. It is sent by name."""
+    """Return whether a module is an extension module inside a package that is sent by value.
+
+    Such a module cannot be pickled, so it is sent by name.
+    """
     if not isinstance(module, str) or not _by_value.get(module.partition(".")[0]):
         return False
     return str(getattr(sys.modules.get(module), "__file__", "")).endswith((".so", ".pyd"))
@@ -242,12 +249,12 @@ def goes_by_value(code: Any) -> bool:
         if module in ("builtins", f"{_OURS}.api.shipped") or is_compiled(module):  # Executors never import ``shipped``.
             return False
         if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
-            return True  # It was received, and this process has imported a module of the same name.
+            return True  # It was unpickled, and is not this process's own module of that name.
     return pickles_by_value(code)
 
 
 def found_at(module: object, qualname: str) -> Any:
-    """Return the attribute with a qualified name of a module that is already imported, or None."""
+    """Look up ``qualname`` in a module that is already imported. Return None if either does not exist."""
     found: Any = sys.modules.get(module) if isinstance(module, str) else None
     for name in qualname.split("."):
         found = getattr(found, name, None)
@@ -270,12 +277,12 @@ def read_again(code: Any) -> None:
 
 
 def set_version(code: Any, version: Version) -> None:
-    """Record the version of a class that was received. It stays the same however the class changes here."""
+    """Record the version of an unpickled class. The version stays the same even if this process changes the class."""
     _versions[code] = None, version
 
 
 def sent_version(code: Any) -> Version | None:
-    """Return the version of a class that was received; None if the class was defined here."""
+    """Return the version of a class that was unpickled, or None if this process defined the class itself."""
     methods, version = _versions.get(code, ((), None))
     return version if methods is None else None
 
@@ -314,8 +321,8 @@ def _compute_versions(root: Any) -> None:
 def fields_of(cls: Any) -> tuple[str, ...]:
     """Return the names of the attributes that make up a value of a class.
 
-    These are the fields of a named tuple, the slots, or the attributes that the class's own ``__eq__`` is likely to
-    compare. A class without slots that compares by identity has no fields.
+    These are the fields of a named tuple, the names in ``__slots__``, or the attributes that the class's own ``__eq__``
+    is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
     """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
@@ -336,7 +343,7 @@ def fields_of(cls: Any) -> tuple[str, ...]:
 class _Graph:
     """The classes and functions that one class uses, directly or indirectly, and that are sent by value.
 
-    Each of them is a *vertex*, and has a *token*: the digest of its own content, in which other vertices appear only by
+    Each of them is a *vertex*, and has a *token*: the hash of its own content, in which other vertices appear only by
     name. A version is computed from the set of all tokens that a class reaches. So it does not depend on the order in
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
@@ -365,7 +372,10 @@ class _Graph:
             pass
 
     def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
-        """Return what to digest instead of a value. Code sent by value is added to ``met``, and gives its name."""
+        """Return the values to hash in place of ``value``, or None to hash the value itself.
+
+        A class or function that is sent by value is represented by its name, and is added to ``met``.
+        """
         kind = type(value)
         if kind is FunctionType or issubclass(kind, (type, TypeVar)):
             if not goes_by_value(value):
@@ -387,7 +397,7 @@ class _Graph:
         return self.reach != before
 
     def reached_by(self, index: int) -> set[bytes]:
-        """Return the tokens of all vertices that a vertex reaches, including its own."""
+        """Return the hashes of all classes and functions that the vertex ``index`` reaches, including its own hash."""
         return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
 
 
@@ -415,7 +425,7 @@ def where_used(cls: type, thing: Any) -> str:
     return f"an object of {type(thing).__qualname__}"
 
 
-# The digested parts of a class or function.
+# The parts of a class or function that are hashed for its version.
 
 
 def _content_of(vertex: Any) -> list[Any]:
@@ -449,7 +459,7 @@ def _content_of(vertex: Any) -> list[Any]:
 
 
 def _is_content(cls: type, name: str, member: Any) -> bool:
-    """Return whether an attribute of a class belongs in its digest. Bookkeeping of Python or a library does not."""
+    """Return whether an attribute of a class counts for its version. Bookkeeping by Python or a library does not."""
     if name.startswith("__") and name.endswith("__") and identity(type(member)) not in _CODE:
         return name in _DATA and bool(member)  # Python makes empty annotations when they are read.
     if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
@@ -482,7 +492,10 @@ def _codes_in(member: Any) -> Iterator[CodeType]:
 
 
 def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
-    """Return what to digest of a global. Of a module that is sent by value, that is the attributes among ``names``."""
+    """Return the value to hash for a global that a function uses.
+
+    For a module that is sent by value, the result has only the module's attributes that appear in ``names``.
+    """
     if type(value) is not ModuleType or not goes_by_value(value):
         return value
     if identity(value) in inside:  # Modules may import one another.
@@ -493,7 +506,10 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
 
 
 def used_part(module: ModuleType) -> dict[str, Any]:
-    """Return the attributes of a module that the digested code uses. The others may be unpicklable, such as a lock."""
+    """Return the attributes of a module that the code to be sent uses.
+
+    The other attributes are left out, because they may be unpicklable, such as a lock.
+    """
     names = _used_names.get(module, vars(module).keys())
     return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
 
@@ -563,7 +579,10 @@ def name_of(code: Any) -> str:
 
 
 def _name_copies(module: str) -> None:
-    """Work out the qualified names of Ray's copies of a module's classes, from which class is an attribute of which."""
+    """Reconstruct the qualified names of Ray's copies of a module's classes.
+
+    Ray's copy of ``Outer.Inner`` is just called ``Inner``, so this looks for the class that has it as an attribute.
+    """
     todo, seen = [object], {identity(object)}
     for base in todo:  # The loop appends to it.
         new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
@@ -587,7 +606,10 @@ PYTHON = sys.version_info[:2]
 
 
 class OtherPython(LookupError):
-    """Needed code was compiled by another version of Python. For a class, ``full_name`` is its "module:Class"."""
+    """Raised when code is needed that another version of Python has compiled.
+
+    For a class, ``full_name`` is its "module:Class".
+    """
 
     def __init__(self, what: str, python: tuple[int, ...], full_name: str = "") -> None:
         super().__init__(
