@@ -89,6 +89,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
     a key.
+
+    As with ``queue.Queue``, there is no ``len``, and an empty queue is true: use ``qsize`` and ``empty``.
     """
 
     def __init__(self, maxsize: int = 0, redeliver: bool = False) -> None:
@@ -232,10 +234,6 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def full(self) -> bool:
         """Return whether the queue is full."""
         return 0 < self._maxsize <= len(self._items)
-
-    @readonly
-    def __len__(self) -> int:
-        return len(self._items)
 
     # The hooks of ``Primitive``.
 

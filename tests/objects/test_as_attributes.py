@@ -17,6 +17,7 @@ from concoord_ray.threadingobject import (
     DQueue,
     DSemaphore,
 )
+from tests.machine.log import Handle
 from tests.objects.calls import Story
 
 
@@ -65,7 +66,7 @@ def test_a_wait_with_a_positional_timeout_returns_false_after_it() -> None:
 def test_the_command_may_follow_other_arguments() -> None:
     story = Story(Parts)
     story.call("a", "run", lambda it, command: it.queue.put("job", command))
-    assert story.call("a", "run", lambda it, command: (len(it.queue), it.queue.get(command))) == (1, "job")
+    assert story.call("a", "run", lambda it, command: (it.queue.qsize(), it.queue.get(command))) == (1, "job")
 
 
 def test_several_locks_take_the_command_too() -> None:
@@ -119,3 +120,21 @@ def test_a_subclass_gets_the_command_and_shows_its_own_name() -> None:
     story.waits("b", "acquire")
     assert story.wakes("a", "release") == {"b": True}
     assert story.call("a", "describe") == "<LoggedLock locked> after 2"
+
+
+class Producer:
+    """Puts items into a queue, if it was given one."""
+
+    def __init__(self, output: Any = None) -> None:
+        self.output = output
+
+    def produce(self, item: str) -> None:
+        if self.output:
+            self.output.put(item)
+
+
+def test_an_empty_queue_is_true_in_a_method_as_its_handle_is() -> None:
+    story = Story(DQueue)
+    client = story.session("a")
+    client.call(client.create(Producer, Handle(story.object_id)), "produce", "job")
+    assert story.read("qsize") == 1

@@ -238,7 +238,7 @@ class Jobs:
 
     @readonly
     def counts(self) -> tuple[int, int]:
-        return self._count, len(self._queue)
+        return self._count, self._queue.qsize()
 
 
 def test_cancelling_a_method_that_also_changes_other_state_undoes_nothing() -> None:
