@@ -184,7 +184,7 @@ class Barrier(ShippedPrimitive):
                 index += 1
             return self._parties - 1
         if timeout_s == 0:
-            self.abort()
+            self._break()
             raise BrokenBarrierError
         return cast("int", self._queue.park(self, timeout_s=timeout_s))
 
@@ -197,8 +197,7 @@ class Barrier(ShippedPrimitive):
     @method
     def abort(self) -> None:
         """Break the barrier for all waiting and future calls, until it is reset."""
-        self._fail_waiters()
-        self._broken = True
+        self._break()
 
     @attribute
     def parties(self) -> int:
@@ -222,8 +221,13 @@ class Barrier(ShippedPrimitive):
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Break the barrier."""
-        self.abort()
+        self._break()
         return Raised(BrokenBarrierError())
+
+    def _break(self) -> None:
+        """Break the barrier. Timeouts call this and not ``abort``, which a user's subclass may override."""
+        self._fail_waiters()
+        self._broken = True
 
     def _fail_waiters(self) -> None:
         current().effects.changing()

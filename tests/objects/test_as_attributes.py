@@ -138,3 +138,17 @@ def test_an_empty_queue_is_true_in_a_method_as_its_handle_is() -> None:
     client = story.session("a")
     client.call(client.create(Producer, Handle(story.object_id)), "produce", "job")
     assert story.read("qsize") == 1
+
+
+class BarrierWithoutAbort(DBarrier):
+    """Does not let its callers break it."""
+
+    def abort(self) -> None:  # type: ignore[override]
+        raise PermissionError
+
+
+def test_a_timeout_breaks_a_barrier_without_calling_the_abort_of_a_subclass() -> None:
+    story = Story(BarrierWithoutAbort, 2)
+    assert story.does("a", "wait", 1.0) == {}
+    assert story.waits_for(2.0) == {"a": "BrokenBarrierError"}
+    assert story.read("broken") is True
