@@ -163,7 +163,12 @@ class Primitive:
     object_id = 0
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
-        """Record which object the primitive belongs to."""
+        """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
+        if cls.__eq__ is not object.__eq__ or cls.__hash__ is not object.__hash__:  # Sessions use it as a key.
+            raise TypeError(
+                f"{cls.__name__} cannot have its own __eq__ or __hash__: the ensemble tells locks, queues and the like "
+                f"apart by identity. Remove them, or write @dataclass(eq=False)."
+            )
         primitive = super().__new__(cls)
         call = executing()
         if call is not None:

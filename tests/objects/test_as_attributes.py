@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from threading import BrokenBarrierError
 from typing import Any
 
 import pytest
@@ -17,7 +19,7 @@ from concoord_ray.threadingobject import (
     DQueue,
     DSemaphore,
 )
-from tests.machine.log import Handle
+from tests.machine.log import Handle, Log, creation, error
 from tests.objects.calls import Story
 
 
@@ -150,5 +152,20 @@ class BarrierWithoutAbort(DBarrier):
 def test_a_timeout_breaks_a_barrier_without_calling_the_abort_of_a_subclass() -> None:
     story = Story(BarrierWithoutAbort, 2)
     assert story.does("a", "wait", 1.0) == {}
-    assert story.waits_for(2.0) == {"a": "BrokenBarrierError"}
+    assert story.waits_for(2.0) == {"a": BrokenBarrierError}
     assert story.read("broken") is True
+
+
+@pytest.mark.parametrize("is_hashable", [False, True])
+def test_a_subclass_that_compares_by_value_is_refused(is_hashable: bool) -> None:
+    """Otherwise a session would lose track of such a lock, and its end would not release it."""
+
+    @dataclass(unsafe_hash=is_hashable)
+    class Labelled(DLock):
+        label: str
+
+        def __post_init__(self) -> None:
+            DLock.__init__(self)
+
+    with pytest.raises(TypeError, match=r"Labelled cannot have its own __eq__.*eq=False"):
+        raise error(Log().open().ask(creation(Labelled, "a")))
