@@ -16,6 +16,7 @@ from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import encode_arguments, encode_class
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.methods import method_flags, readonly
 
@@ -30,6 +31,7 @@ _WARN_AFTER_FAILURES = 3
 _CALL_TIMEOUT_S = 5.0
 
 
+@stored("Served")
 class Served(NamedTuple):
     """The address of an endpoint that serves ``Ticket``s, and the name of the object it stands for ("" for none).
 
@@ -42,6 +44,7 @@ class Served(NamedTuple):
     domain: str = ""
 
 
+@stored("Leased")
 class _Leased(Primitive):
     """The addresses that each session has listed. They are removed when that session ends."""
 
@@ -53,6 +56,7 @@ class _Leased(Primitive):
         self.served.pop(scope, None)
 
 
+@stored("Endpoints")
 class Endpoints:
     """A replicated list of the addresses of an ensemble's endpoints, which serve ``Ticket``s, and of its nameservers.
 
