@@ -32,14 +32,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple, Protocol, TypeVar
+from typing import BinaryIO, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError, StorageFailed
-
-if TYPE_CHECKING:
-    from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.chunks import ChunkedBytes
 
 logger = logging.getLogger(__name__)
 
