@@ -506,9 +506,9 @@ def _busy() -> tuple[Log, Client, int, int]:
 @pytest.mark.parametrize("budget", [BUDGET, 300, 40])
 def test_executors_of_the_same_log_have_equal_digests(budget: int) -> None:
     log, holder, lock, queue = _busy()
-    one, other = log.machines
+    one, other = ([instance for _, instance in machine.objects.instances()] for machine in log.machines)
     seen = set()
-    for command in (calling(queue, "get"), calling(lock, "release"), calling(lock, "inspect")):
+    for command in (calling(queue, "get"), calling(lock, "release"), calling(queue, "get")):
         holder.ask(command)
         restored = pickled_copy(one)
         assert of(one, budget) == of(other, budget) == of(restored, budget)
