@@ -10,6 +10,8 @@ To add a capability: look the name up with ``_find`` at each use, never at impor
 
 from __future__ import annotations
 
+import contextlib
+import enum
 import functools
 import gc
 import importlib
@@ -22,6 +24,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from pathlib import Path
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 from weakref import ref
@@ -169,6 +172,53 @@ def draining_nodes() -> set[str]:
     """
     draining = _find("ray._private.state", "state.get_draining_nodes")
     return set() if draining is None else set(draining())
+
+
+class MonitorMode(str, enum.Enum):
+    """How ``ray start --head`` has started Ray's monitor, the process that runs the autoscaler (version 1 or 2)."""
+
+    #: With ``--autoscaling-config``, as by ``ray up``.
+    SCALING = "scaling"
+    #: By default the monitor only serves ``ray status``. In the GCS it looks just like one that scales.
+    READ_ONLY = "read-only"
+    #: With ``--no-monitor``. KubeRay passes that exactly if it runs the autoscaler in a container of its own.
+    ABSENT = "absent"
+
+
+def monitor_mode() -> MonitorMode | None:
+    """Read the monitor's mode from the command lines of the head's processes. Return None if these are not visible.
+
+    The answer is there as soon as the head is, long before an autoscaler first reports.
+
+    Without it: no autoscaler is noticed. Members spread over all nodes, and keep them from scaling down.
+    """
+    commands = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):  # The process has ended.
+            commands.append(path.read_bytes().decode(errors="replace").split("\0"))
+    if not commands:  # Autoscalers run on Linux.
+        return MonitorMode.READ_ONLY
+    session = f"--session-name={ray.get_runtime_context().get_session_name()}"
+    gcs = [word for words in commands if words[0].endswith("gcs_server") and session in words for word in words]
+    logs = next((word.removeprefix("--log_dir=") for word in gcs if word.startswith("--log_dir=")), None)
+    if logs is None:
+        return None
+    for words in commands:
+        if f"--logs-dir={logs}" in words and any(word.endswith("/monitor.py") for word in words):
+            is_scaling = any(word.startswith("--autoscaling-config=") for word in words)
+            return MonitorMode.SCALING if is_scaling else MonitorMode.READ_ONLY
+    return MonitorMode.ABSENT
+
+
+def is_gcs_in_memory() -> bool:
+    """Return whether the GCS has neither Redis nor RocksDB, so that the loss of the head ends the cluster.
+
+    The head notes this in the key-value store when it starts, whether or not usage statistics are sent.
+
+    Without it: False. Under an autoscaler members spread over the workers, and ``status`` names these.
+    """
+    get = _find("ray.experimental.internal_kv", "_internal_kv_get")
+    return get is not None and get("extra_usage_tag_gcs_storage", namespace="usage_stats") == b"memory"
 
 
 # ObjectRefs.

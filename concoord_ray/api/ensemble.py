@@ -161,6 +161,8 @@ def init(
     syntax; among the matching nodes, those that are not spot instances and have no GPUs are preferred.
     ``failure_domain`` names a node label, such as the zone; members are spread over its values too. Members run in the
     cluster's environment plus the ``runtime_env`` given here, not in the ``runtime_env`` of the calling job.
+    Under an autoscaler, members stay on the head node so that they keep no worker alive. They spread there only with
+    ``STRICT_SPREAD``, a ``label_selector`` or a ``failure_domain``, or if Ray's GCS is fault-tolerant.
 
     ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the log messages
     of all members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.

@@ -137,10 +137,12 @@ def _init(options: argparse.Namespace) -> int:
         f"{f', storage {config.storage}' if config.storage else ''}."
     )
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
-    while (warnings := started.status().warnings) and time.monotonic() < until_s:
+    while (status := started.status()).warnings and time.monotonic() < until_s:
         time.sleep(_NODE_POLL_INTERVAL_S)
-    for warning in warnings:
+    for warning in status.warnings:
         print(f"Warning: {warning}", file=sys.stderr)
+    for note in status.notes:
+        print(f"Note: {note}")
     return 0
 
 
@@ -207,10 +209,13 @@ def _status(options: argparse.Namespace) -> int:
         is_well = status.is_ready if options.wait_ready else status.is_healthy
         return is_well and status.tolerates_node_failures >= options.tolerate
 
+    def is_final(status: EnsembleStatus) -> bool:
+        return suffices(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
+
     def look() -> EnsembleStatus:
         while time.monotonic() < until_s:
             plan = records.find_plan(options.name)
-            if plan is not None and suffices(status := members.gather_status(plan)):
+            if plan is not None and is_final(status := members.gather_status(plan)):
                 return status
             time.sleep(_NODE_POLL_INTERVAL_S)
         return ensemble.status(options.name)
@@ -234,6 +239,9 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields["tolerates_domain_failures"] = status.tolerates_domain_failures
     fields["is_ready"] = status.is_ready
     fields["warnings"] = list(status.warnings)
+    fields["stays_on_head"] = status.stays_on_head
+    fields["nodes_kept_alive"] = list(status.nodes_kept_alive)
+    fields["notes"] = list(status.notes)
     fields["problem"] = problem_of(status) or None
     fields["faults"] = faults_of(status)
     fields["leader"] = None if status.leader is None else plain(status.leader)
@@ -253,6 +261,7 @@ def status_as_text(status: EnsembleStatus) -> str:
         )
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
+    lines += [f"Note: {note}" for note in status.notes]
     return "\n".join([headline, *lines, *map(printable, faults_of(status))])
 
 

@@ -36,7 +36,7 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.ray_private import draining_nodes
+from concoord_ray.ray_private import MonitorMode, draining_nodes, is_gcs_in_memory, monitor_mode
 from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.participant import exit_broken
 
@@ -52,6 +52,8 @@ ROLE_MEMORY_BYTES = 1 << 20
 _BUNDLE_MEMORY_BYTES = 3 * ROLE_MEMORY_BYTES
 _BUNDLE = {"memory": float(_BUNDLE_MEMORY_BYTES)}
 _NODE_LABEL = "ray.io/node-id"
+#: The label that KubeRay, and whatever else manages groups of nodes, gives to each node.
+_GROUP_LABEL = "ray.io/node-group"
 #: The resource that only the head node has.
 _HEAD = "node:__internal_head__"
 
@@ -64,7 +66,12 @@ def alive_nodes() -> dict[str, Any]:
 
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
-    draining = draining_nodes() | records.drained_nodes()
+    nodes, draining = alive_nodes(), draining_nodes() | records.drained_nodes()
+    head_id = _head_of(nodes)
+    mode = head_id and records.find_monitor_mode(head_id)
+    has_groups = any(_GROUP_LABEL in node["Labels"] for node in nodes.values())
+    is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
+    ends_with_head = is_autoscaled and is_gcs_in_memory()
     return {
         node_id: Node(
             node_id,
@@ -72,16 +79,36 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
             has_room=can_hold_members(node),
             has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get("ray.io/accelerator-type")),
             is_head=_HEAD in node["Resources"],
+            may_scale_down=is_autoscaled and _HEAD not in node["Resources"],
+            is_default_node=ends_with_head and node_id == head_id,
             is_draining=node_id in draining,
             has_failed=node_id in failed,
         )
-        for node_id, node in alive_nodes().items()
+        for node_id, node in nodes.items()
     }
+
+
+def _head_of(nodes: Mapping[str, Any]) -> str | None:
+    """Return the id of the head node, None if there is none."""
+    return next((node_id for node_id, node in nodes.items() if _HEAD in node["Resources"]), None)
+
+
+def look_for_autoscaler() -> bool:
+    """Record whether the cluster has an autoscaler, which only a process on the head can see.
+
+    Return whether that is recorded now. Until it is, ``find_nodes`` describes a cluster without an autoscaler.
+    """
+    head_id = _head_of(alive_nodes())
+    if head_id is None or records.find_monitor_mode(head_id) is not None:
+        return True
+    if (mode := monitor_mode()) is not None:
+        records.set_monitor_mode(head_id, mode)
+    return mode is not None
 
 
 def on_head() -> dict[str, float]:
     """Return the resources that take a task or actor to the head node, also to one that replaces it."""
-    return {_HEAD: 0.001} if any(_HEAD in node["Resources"] for node in alive_nodes().values()) else {}
+    return {_HEAD: 0.001} if _head_of(alive_nodes()) else {}
 
 
 def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:

@@ -63,10 +63,17 @@ def start_gateway(plan: Plan, node_id: str) -> Any:
     return actors.gateway_on(plan, node_id) if is_inheritable(plan) else _ask(plan, "start_gateway", node_id)
 
 
-def _ask(plan: Plan, method: str, argument: Any) -> Any:
+def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
+    """Make sure that it is recorded whether the cluster has an autoscaler. Raises ConfigurationError."""
+    if not actors.look_for_autoscaler():  # This process is not on the head, but the reconciler is.
+        reconciler_of(plan, until_s)
+        _ask(plan, "look_for_autoscaler")
+
+
+def _ask(plan: Plan, method: str, *arguments: Any) -> Any:
     reconciler = reconciler_of(plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
     try:
-        return ray.get(getattr(reconciler, method).remote(argument), timeout=_RECONCILER_TIMEOUT_S)
+        return ray.get(getattr(reconciler, method).remote(*arguments), timeout=_RECONCILER_TIMEOUT_S)
     except ray.exceptions.RayError as error:
         raise ConfigurationError(
             f"The reconciler of {plan.name!r}, on the head node, does not answer: {error}"

@@ -46,7 +46,7 @@ _LEAVE_TIMEOUT_S = 10.0
 def missing_nodes(config: Config, size: Size) -> int:
     """Return how many more nodes the cluster needs for an ensemble of this size."""
     needed = max(*size, config.registries) if config.placement == "STRICT_SPREAD" else 1
-    return max(0, needed - sum(node.fits(config) for node in actors.find_nodes().values()))
+    return max(0, needed - len(placement.usable_nodes(actors.find_nodes(), config)))
 
 
 def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
@@ -111,6 +111,7 @@ def _stopped(plan: Plan) -> ConfigurationError:
 
 
 def _build(plan: Plan, until_s: float, seed: bytes) -> None:
+    environment.learn_about_autoscaler(plan, until_s)
     reports = _first_reports(plan, until_s)
     size, members = records.find_layout(plan).size, actors.members_of(plan)
     view = records.find_view(plan)
@@ -418,6 +419,12 @@ class EnsembleStatus:
     tolerates_domain_failures: int | None = None
     #: The reasons why the ensemble is not at full strength, or not as well spread as the cluster allows.
     warnings: tuple[str, ...] = ()
+    #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
+    stays_on_head: bool = False
+    #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
+    nodes_kept_alive: tuple[str, ...] = ()
+    #: The last two fields in words, with how to change them. Notes do not affect ``is_ready``.
+    notes: tuple[str, ...] = ()
 
     @property
     def is_ready(self) -> bool:
@@ -482,6 +489,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
         warnings=tuple(placement.warnings_of(seen)),
+        stays_on_head=seen.stays_on_head,
+        nodes_kept_alive=tuple(seen.nodes_kept_alive),
+        notes=tuple(placement.notes_of(seen)),
     )
 
 

@@ -5,12 +5,15 @@ index and share a node. They **move** in three steps: successors with a higher i
 takes the successors into the view once they have caught up (``paxos.membership``); the old members are stopped when no
 replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
 
+A node with members never scales down. So under an autoscaler the members stay on the head, unless the user has asked
+for more or the cluster can outlive its head (``_saves_nodes``).
+
 Invariants:
 
 - Members that may be needed are stopped for one reason only: there can be no leader without their data, which are on
   another node. They are then restarted on that node.
-- A move that no drain or failure forces begins only at full strength, one at a time, and never lowers the number of
-  nodes or failure domains that may be lost.
+- A move is forced if the members fail on their node, or may not stay there (``must_leave``). Any other move begins only
+  at full strength, one at a time, and never lowers the number of nodes or failure domains that may be lost.
 - Such a move lowers the ``_cost`` of its position. Costs count pairs of members, so their sum falls too: while the
   nodes stay the same, moves come to an end.
 """
@@ -46,6 +49,11 @@ class Node(msgspec.Struct, frozen=True):
     is_draining: bool = False
     #: Members have lately failed to start or to answer here.
     has_failed: bool = False
+    #: An autoscaler would remove this node when it is idle.
+    may_scale_down: bool = False
+    #: This is the head of a cluster that has an autoscaler, and whose GCS is not fault-tolerant. Members on other nodes
+    #: would cost money, and would still end with this node.
+    is_default_node: bool = False
 
     def fits(self, config: Config) -> bool:
         """Return whether members may be placed here."""
@@ -56,6 +64,27 @@ class Node(msgspec.Struct, frozen=True):
     def domain(self, config: Config) -> str:
         """Return its failure domain, which by default is the node itself."""
         return self.labels.get(config.failure_domain, self.id)
+
+
+def _saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
+    """Return whether members are to keep as few nodes alive as they can, instead of spreading."""
+    asks_for_more = config.label_selector or config.failure_domain or config.placement == "STRICT_SPREAD"
+    return not asks_for_more and any(node.is_default_node for node in nodes.values())
+
+
+def sole_node(nodes: Mapping[str, Node], config: Config) -> Node | None:
+    """Return the head if all members belong there. Return None if they spread, or if the head cannot run them.
+
+    A drain of the head changes nothing: Ray ends with it, and data that had moved to a worker would be lost with that.
+    """
+    usable = (node for node in nodes.values() if node.is_default_node and node.has_room and not node.has_failed)
+    return next(usable, None) if _saves_nodes(nodes, config) else None
+
+
+def usable_nodes(nodes: Mapping[str, Node], config: Config) -> list[Node]:
+    """Return the nodes that may get members."""
+    head = sole_node(nodes, config)
+    return [node for node in nodes.values() if node.fits(config)] if head is None else [head]
 
 
 def matches(value: str | None, term: str) -> bool:
@@ -179,6 +208,17 @@ class Observed:
         """The index of the replica that leads in that view."""
         return next((index for index, each in self.replicas.items() if each.is_leader and each.view == self.view), None)
 
+    @property
+    def stays_on_head(self) -> bool:
+        """Whether all members belong on the head, so that further nodes would not be used."""
+        return sole_node(self.nodes, self.config) is not None
+
+    @property
+    def nodes_kept_alive(self) -> list[str]:
+        """The ids of the nodes that an autoscaler cannot remove because they have members."""
+        used = set(self.layout.nodes.values())
+        return sorted(node.id for node in self.nodes.values() if node.may_scale_down and node.id in used)
+
     def node_of(self, index: int) -> Node | None:
         """Return the node of an index, None if it has no live one."""
         return self.nodes.get(self.layout.nodes.get(index, ""))
@@ -199,9 +239,11 @@ class Observed:
         return all(self.serves(role, index) for role in self.layout.roles(index, self.config))
 
     def must_leave(self, index: int) -> bool:
-        """Return whether an index is on a live node that is drained, or does not fit for another reason."""
-        node = self.node_of(index)
-        return node is not None and not node.fits(self.config)
+        """Return whether an index is on a live node that may not have members: it is drained, for example."""
+        node, head = self.node_of(index), sole_node(self.nodes, self.config)
+        if node is None or node == head:
+            return False
+        return not node.fits(self.config) or (head is not None and not head.is_draining)
 
     def tolerance(self, *, after_drains: bool = False) -> Tolerance:
         """Return how many nodes and domains may be lost, counting only the members that serve."""
@@ -256,7 +298,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
         peers = [other for at, other in others.items() if max(at, position) < count]
         shared.append(sum(other.id == node.id for other in peers))
         shared.append(sum(other.domain(config) == node.domain(config) for other in peers))
-    sign = -1 if config.placement.endswith("PACK") else 1
+    sign = -1 if config.placement.endswith("PACK") or _saves_nodes(nodes, config) else 1
     return (*(sign * each for each in shared), node.labels.get(_MARKET_LABEL, "").lower() == "spot", node.has_gpus)
 
 
@@ -264,7 +306,7 @@ def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: C
     """Return the nodes that a position may go to, the best first."""
     taken = {node for other, node in layout.nodes.items() if position_of(other) != position_of(index)}
     is_strict = config.placement == "STRICT_SPREAD"
-    fitting = [node for node in nodes.values() if node.fits(config) and not (is_strict and node.id in taken)]
+    fitting = [node for node in usable_nodes(nodes, config) if not (is_strict and node.id in taken)]
     return sorted(fitting, key=lambda n: (n.has_failed, _cost(index, n, layout, nodes, config), n.is_head, n.id))
 
 
@@ -332,7 +374,8 @@ def _evacuate(seen: Observed) -> NewLayout | None:
             continue
         for to in _candidates(index, layout, seen.nodes, seen.config):
             if seen.must_leave(index):
-                return _move(layout, index, to, "the node is drained" if node.is_draining else "the node does not fit")
+                why = "they keep the node from scaling down" if seen.stays_on_head else "the node does not fit"
+                return _move(layout, index, to, "the node is drained" if node.is_draining else why)
             # Members that partly work stay, unless the other node is as safe.
             moved = planned_tolerance(layout.at({index: to.id}), seen.nodes, seen.config)
             if to != node and not to.has_failed and _is_as_safe(moved, seen.tolerance()):
@@ -442,11 +485,33 @@ def warnings_of(seen: Observed) -> Iterator[str]:
         yield "the cluster has better nodes for some members."
 
 
+def notes_of(seen: Observed) -> Iterator[str]:
+    """Yield what an autoscaler means for this ensemble. Unlike a warning, a note names no fault."""
+    if seen.stays_on_head:
+        disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
+        yield (
+            f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
+            f"start the ensemble anew with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
+            f"Ray's GCS fault-tolerant."
+        )
+    if kept := seen.nodes_kept_alive:
+        if seen.stays_on_head:
+            why = "until they have moved to the head"
+        elif _saves_nodes(seen.nodes, seen.config):
+            why = "because the head cannot run them"
+        else:
+            why = "until the ensemble is shut down"
+        listed = ", ".join(f"{node:.8}" for node in kept)
+        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {why}."
+
+
 def why_needed(seen: Observed, node_id: str) -> str:
     """Return why a drained node may not go yet; empty if it may."""
     there = {index for index, node in seen.layout.nodes.items() if node == node_id}
     if not there:
         return ""
+    if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
+        return "its members stay on the head, since Ray ends with that node. Shut the ensemble down first"
     if seen.leader is None:
         return "it has no leader, so its members cannot move"
     if not there <= set(stranded(seen)):

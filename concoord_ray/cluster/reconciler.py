@@ -34,7 +34,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, EventKind, Meter, log_event
+from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, STAYS_ON_HEAD, EventKind, Meter, log_event
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +78,7 @@ class Failures:
 def _measure(seen: Observed) -> Meter:
     meter = Meter()
     meter.gauges[NODE_FAILURES_TOLERATED, ""] = max(0, seen.tolerance().nodes)
+    meter.gauges[STAYS_ON_HEAD, ""] = int(seen.stays_on_head)
     meter.gauges[MEMBERS_DOWN, ""] = sum(not seen.serves(*member) for member in seen.layout.members(seen.config))
     return meter
 
@@ -99,9 +100,12 @@ class Reconciler:
 
     def run(self) -> None:
         """Reconcile until this actor is killed."""
-        told = ""
+        told, has_looked = "", False
         while True:
             try:
+                if not has_looked:  # This may be a new head node.
+                    actors.look_for_autoscaler()
+                    has_looked = True
                 self._round()
                 told = ""
             except Exception as error:  # Ray raises various errors while its GCS is away, or a member dies.
@@ -211,6 +215,10 @@ class ReconcilerActor:
     def wake(self) -> None:
         """Look at the ensemble now."""
         self._reconciler.woken.set()
+
+    def look_for_autoscaler(self) -> None:
+        """Record whether the cluster has an autoscaler, for a process that is not on the head."""
+        actors.look_for_autoscaler()
 
     def start_gateway(self, node_id: str) -> Any:
         """Return a node's gateway. If there is none, start it in the members' environment."""

@@ -32,7 +32,7 @@ import msgspec
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.ray_private import records
+from concoord_ray.ray_private import MonitorMode, records
 from concoord_ray.roles.directory import Boot
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
@@ -319,6 +319,17 @@ def mark_drained(node_id: str, *, is_drained: bool) -> None:
         records().put(f"drain:{node_id}", b"1", overwrite=False)
     else:
         records().delete(f"drain:{node_id}")
+
+
+def find_monitor_mode(head_id: str) -> MonitorMode | None:
+    """Return the mode of Ray's monitor on this head node, None if no process there has recorded it yet."""
+    found = records().get(f"monitor:{head_id}")
+    return None if found is None else MonitorMode(found.decode())
+
+
+def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
+    """Record the mode of Ray's monitor for processes on other nodes. It never changes while the head node lives."""
+    records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
 
 
 def find_job_default(job_id: str) -> str | None:

@@ -26,8 +26,9 @@ groups:
           summary: "{{ $value }} members of ensemble {{ $labels.ensemble }} are down."
           description: "Run `concoord status`, which says whether they lack a node or a disk."
 
+      # Not for members that stay on the head of an autoscaling cluster: more nodes would not help, and Ray ends with the head.
       - alert: ConcoordNoFaultTolerance
-        expr: min by (ensemble) (ray_concoord_node_failures_tolerated) < 1
+        expr: min by (ensemble) (ray_concoord_node_failures_tolerated) < 1 unless max by (ensemble) (ray_concoord_stays_on_head) == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -20,7 +20,9 @@ from concoord_ray.cluster.placement import (
     PendingResize,
     matches,
     next_step,
+    notes_of,
     placed,
+    stranded,
     warnings_of,
     why_needed,
 )
@@ -132,6 +134,7 @@ KINDS = st.builds(
     has_gpus=st.booleans(),
     is_draining=st.just(False),
     has_failed=st.just(False),
+    is_default_node=st.just(False),
 )
 COUNTS = st.integers(1, 5)
 
@@ -272,3 +275,86 @@ def test_a_replica_that_cannot_execute_does_not_count_towards_full_strength() ->
     assert not list(warnings_of(seen))
     reports = {**seen.reports, (Role.REPLICA, 1): stopped}
     assert "replica 1" in " ".join(warnings_of(Observed(seen.config, seen.layout, seen.nodes, reports)))
+
+
+# Under an autoscaler.
+
+HEAD = Node("head", {"zone": "h"}, is_head=True, is_default_node=True)
+WORKERS = [Node(name, {"zone": name}, may_scale_down=True) for name in "abc"]
+
+
+def notes(world: World) -> str:
+    return " ".join(notes_of(world.seen()))
+
+
+@pytest.mark.parametrize("config", [{}, {"placement": "PACK"}, {"storage": "/data"}, {"acceptors": 5}])
+def test_members_stay_on_the_head_and_are_ready_there(config: dict[str, Any]) -> None:
+    world = World(*WORKERS[:2], HEAD, **config)
+    assert set(world.layout.nodes.values()) == {"head"}
+    world.add(WORKERS[2])
+    assert not world.step()
+    world.layout = replace(world.layout, request=PendingResize(replicas=7, node="a"))
+    assert set(world.settle()) == {"head"}
+    assert not list(warnings_of(world.seen()))
+    assert not world.seen().nodes_kept_alive
+    assert "STRICT_SPREAD" in notes(world)
+    assert ("only copy" in notes(world)) == ("storage" in config)
+
+
+@pytest.mark.parametrize(
+    ("head", "config"),
+    [
+        (HEAD, {"placement": "STRICT_SPREAD"}),
+        (HEAD, {"failure_domain": "zone"}),
+        (HEAD, {"label_selector": {"zone": "!h"}}),
+        (replace(HEAD, is_default_node=False), {}),  # Its GCS is fault-tolerant.
+    ],
+)
+def test_members_spread_if_asked_to_and_the_nodes_that_they_keep_alive_are_named(
+    head: Node, config: dict[str, Any]
+) -> None:
+    world = World(head, *WORKERS, Node("idle", {"zone": "a"}, may_scale_down=True), **config)
+    assert world.settle() == world.seen().nodes_kept_alive == ["a", "b", "c"]
+    assert notes(world) == "members keep nodes a, b, c from scaling down, until the ensemble is shut down."
+
+
+def test_without_an_autoscaler_there_is_nothing_to_note() -> None:
+    world = World(Node("head", is_head=True), "a", "b")
+    assert world.settle() == ["a", "b", "head"]
+    assert not notes(world)
+
+
+def test_members_that_started_from_data_on_workers_take_them_to_the_head() -> None:
+    """``World`` checks that no member stops before the view has replaced it."""
+    world = World(*WORKERS, storage="/data")
+    world.add(replace(HEAD, is_draining=True))
+    assert not world.step()
+    world.add(HEAD)
+    assert "a, b, c from scaling down, until they have moved" in notes(world)
+    assert world.settle() == ["head"] * 3
+    assert sorted(world.layout.nodes) == [100, 101, 102]
+
+
+def test_members_return_to_their_data_on_a_worker_if_there_is_no_leader_without_them() -> None:
+    seen = World(HEAD, *WORKERS, storage="/data").seen()
+    step = next_step(dataclasses.replace(seen, reports={}, homes={1: "b"}))
+    assert isinstance(step, NewLayout)
+    assert step.layout.nodes[1] == "b"
+    assert next_step(dataclasses.replace(seen, reports={}, layout=step.layout)) is None
+
+
+@pytest.mark.parametrize("head", [replace(HEAD, has_room=False), replace(HEAD, has_failed=True)])
+def test_members_share_one_worker_if_the_head_cannot_run_them(head: Node) -> None:
+    world = World(head, *WORKERS)
+    assert world.settle() == ["a"] * 3
+    assert notes(world) == "members keep node a from scaling down, because the head cannot run them."
+    assert not list(warnings_of(world.seen()))
+
+
+@pytest.mark.parametrize("workers", [[], WORKERS])
+def test_a_drain_of_the_head_neither_moves_members_nor_asks_for_a_node(workers: list[Node]) -> None:
+    world = World(HEAD, *workers, storage="/data")
+    world.drain("head")
+    assert not world.step()
+    assert not stranded(world.seen())
+    assert "stay on the head" in why_needed(world.seen(), "head")

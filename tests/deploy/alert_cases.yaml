@@ -28,6 +28,9 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'ray_concoord_node_failures_tolerated{ensemble="e"}', values: 1x30 0x30}
+      - {series: 'ray_concoord_stays_on_head{ensemble="e"}', values: 0x60}
+      - {series: 'ray_concoord_node_failures_tolerated{ensemble="autoscaled"}', values: 0x60}
+      - {series: 'ray_concoord_stays_on_head{ensemble="autoscaled"}', values: 1x60}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 30m}
       - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})

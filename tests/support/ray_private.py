@@ -19,6 +19,7 @@ __all__ = [
     "ONE_ITEM_AT_A_TIME",
     "QUICK_HEALTH_CHECKS",
     "Cluster",
+    "autoscaling_head",
     "fail_calls",
     "keep_gcs_on_disk",
     "launcher_config",
@@ -55,6 +56,49 @@ def fail_calls(percent: int) -> None:
 def keep_gcs_on_disk(directory: str) -> None:
     """Make the GCS of clusters that this process starts later keep its state on disk over a restart."""
     os.environ.update({"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": directory})
+
+
+def autoscaling_head(directory: Path, port: int, idle_s: float) -> tuple[list[str], dict[str, str]]:
+    """Return arguments and variables for a ``ray start`` with Ray's real autoscaler, whose workers run on this host.
+
+    The head has no CPUs. Up to three workers are started on demand, each with one CPU and one GPU.
+    """
+    from ray.autoscaler._private.fake_multi_node import node_provider as fake
+
+    provider = {
+        "type": "external",
+        "module": f"{fake.__name__}.FakeMultiNodeProvider",
+        "head_node_id": fake.FAKE_HEAD_NODE_ID,
+        "gcs_address": f"{ray.util.get_node_ip_address()}:{port}",  # type: ignore[no-untyped-call]
+    }
+    flags = ("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check", "launch_multiple")
+    worker = {"CPU": 1, "GPU": 1, "object_store_memory": 100 << 20}
+    config = {
+        "cluster_name": "tests",
+        "provider": provider | dict.fromkeys(flags, True),
+        "auth": {},
+        "max_workers": 3,
+        "idle_timeout_minutes": idle_s / 60,
+        "head_node_type": fake.FAKE_HEAD_NODE_TYPE,
+        "available_node_types": {
+            fake.FAKE_HEAD_NODE_TYPE: {"resources": {}, "node_config": {}, "max_workers": 0},
+            "gpu": {"resources": worker, "node_config": {}, "min_workers": 0, "max_workers": 3},
+        },
+        "file_mounts": {},
+        "cluster_synced_files": [],
+        "upscaling_speed": 1.0,
+    }
+    steps = ("initialization", "setup", "head_setup", "worker_setup", "head_start_ray", "worker_start_ray")
+    path = directory / "autoscaler.json"
+    path.write_text(json.dumps(config | {f"{step}_commands": [] for step in steps}))
+    variables = {
+        "RAY_FAKE_CLUSTER": "1",
+        "RAY_enable_autoscaler_v2": "1",
+        "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+        "RAY_CLOUD_INSTANCE_ID": fake.FAKE_HEAD_NODE_ID,
+        "RAY_OVERRIDE_NODE_ID_FOR_TESTING": fake.FAKE_HEAD_NODE_ID,
+    }
+    return ["--head", f"--port={port}", "--num-cpus=0", f"--autoscaling-config={path}"], variables
 
 
 def raylet_of(node: Any) -> subprocess.Popen[bytes]:

@@ -136,6 +136,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(actors, "realize", it.realize)
     monkeypatch.setattr(actors, "find_nodes", lambda *_: {"n": Node("n")})
+    monkeypatch.setattr(actors, "look_for_autoscaler", lambda: True)
     monkeypatch.setattr(actors, "unplaced", lambda *_: set())
     monkeypatch.setattr(environment, "is_inheritable", lambda _: True)
     monkeypatch.setattr(
