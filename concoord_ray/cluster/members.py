@@ -10,6 +10,7 @@ import contextlib
 import logging
 import socket
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -417,7 +418,7 @@ class EnsembleStatus:
     tolerates_node_failures: int = 0
     #: The same for values of the label ``failure_domain``, such as zones; None without that setting.
     tolerates_domain_failures: int | None = None
-    #: The reasons why the ensemble is not at full strength, or not as well spread as the cluster allows.
+    #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows.
     warnings: tuple[str, ...] = ()
     #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
     stays_on_head: bool = False
@@ -488,11 +489,16 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
-        warnings=tuple(placement.warnings_of(seen)),
+        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
         notes=tuple(placement.notes_of(seen)),
     )
+
+
+def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
+    short = sorted((each.member.index, each.memory_warning) for each in reports if each.memory_warning)
+    return [f"Replica {index} is short of memory: {warning}" for index, warning in short]
 
 
 def _member_status(

@@ -59,8 +59,8 @@ Waiting calls:
 
 Faults of user code:
 
-- R20. User code runs only in the executor process. A crash, a hang or a missing library decides nothing: the replica
-  rolls back to the start of that slot, and waits.
+- R20. User code runs only in the executor process. A crash, a hang, a lack of memory or a missing library decides
+  nothing: the replica rolls back to the start of that slot, and waits.
 - R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
   applies from there on every replica. A leader proposes no verdict while it knows of a replica that has executed that
   slot without a fault. It executes nothing before it has learned the verdicts of earlier leaders.

@@ -101,6 +101,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: Replicas: the reason why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
     unsaved: str = ""
     tried_slot: int = 0
+    #: Replicas: a warning if their node is short of memory for their state; else empty. Registries are not told it.
+    memory_warning: str = ""
     #: Acceptors: they have dropped their votes for the slots below this one.
     dropped_below: int = 0
 

@@ -21,6 +21,7 @@ from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.jobs import READ_BYTES, ExecutorRequest, ExecutorResponse, Fork
 from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
 from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.memory import MemoryUse, memory_use
 
 #: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
@@ -96,6 +97,10 @@ class ExecutorLink:
     def position(self) -> Position:
         """Return the user code that the process runs, or died in."""
         return position_in(os.pread(self._file, SIZE_BYTES, 0))
+
+    def memory_use(self) -> MemoryUse | None:
+        """Measure the memory of the process and of its node. Returns None if that is not possible."""
+        return memory_use(self.pid)
 
     def cause_of_death(self) -> str:
         """Return how user code has ended the process, for ``Verdict.cause``."""

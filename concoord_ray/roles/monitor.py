@@ -26,6 +26,7 @@ from concoord_ray.protocol.messages import Busy, Reply
 from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.roles import metrics
 from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import EventKind, Meter, log_event
 from concoord_ray.serving.service import Service, ToClient
 
@@ -102,7 +103,7 @@ class ReplicaMonitor:
                     log_event(EventKind.QUARANTINE, self._boot.name, str(each))
         self._quarantined = quarantined
 
-    def measure(self, service: Service | None) -> Meter:
+    def measure(self, service: Service | None, memory: MemoryUse | None) -> Meter:
         """Return the meter with the present values. There is no service before the first view."""
         meter = self._meter
         if service is None:
@@ -122,6 +123,8 @@ class ReplicaMonitor:
             metrics.WAITERS: self._waiters,
             metrics.QUARANTINED: len(self._quarantined),
         }
+        if memory is not None:
+            gauges |= {metrics.MEMORY_USED: memory.used_bytes, metrics.MEMORY_LEFT: memory.left_bytes}
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
         if replica.is_leader:
             slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}

@@ -256,7 +256,7 @@ class Participant(LinksOwner):
         """Report to all registries now."""
         if self._host is None:
             return
-        report = encode(Report(replace(self.own_report(), quarantined=())))
+        report = encode(Report(replace(self.own_report(), quarantined=(), memory_warning="")))
         for registry in self._registries.values():
             self.links.send(registry, report)
 

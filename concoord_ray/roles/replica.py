@@ -34,6 +34,7 @@ from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, Serv
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.participant import (
@@ -250,6 +251,7 @@ class ReplicaRole(ParticipantOwner):
             quarantined=service.quarantined,
             unsaved=service.state.trials.failure,
             tried_slot=service.state.trials.seen_slot,
+            memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
         )
 
     def _aim(self, view: View) -> None:
@@ -353,7 +355,10 @@ class ReplicaRole(ParticipantOwner):
 
     def measure(self) -> Meter:
         """Return this member's metrics. After it has left the ensemble, it knows none of the gauges."""
-        return self._monitor.measure(self._service if self.participant.fault is None else None)
+        return self._monitor.measure(self._service if self.participant.fault is None else None, self._memory_use())
+
+    def _memory_use(self) -> MemoryUse | None:
+        return None if self._supervisor is None else self._supervisor.memory_use()
 
     def _flush(self) -> None:
         """Propose the queued commands, at the end of the loop's turn."""

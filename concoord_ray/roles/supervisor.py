@@ -3,7 +3,8 @@
 Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory until that changes.
 The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
 replays that log, up to the slot at fault. There it waits for a verdict in the log, or for another replica's snapshot.
-So the rollback itself needs no snapshot, no disk and no other replica.
+So the rollback itself needs no snapshot, no disk and no other replica. Code that takes too much memory
+(``roles.memory``) is killed, and then treated like code that has crashed.
 
 Snapshots are taken by a further copy, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
 """
@@ -18,7 +19,7 @@ from itertools import islice
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, Reading, Verdict, decode_outline, has_raised
+from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultKind, Reading, Verdict, decode_outline, has_raised
 from concoord_ray.protocol.jobs import (
     PIECE_BYTES,
     Execute,
@@ -38,6 +39,7 @@ from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.executor_link import ExecutorLink
+from concoord_ray.roles.memory import MemoryGrowth, MemoryUse
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.serving.transfer import Snapshot
 
@@ -63,7 +65,7 @@ Taken = Callable[["Snapshot | SnapshotFailed", "Verdict | None"], None]
 
 
 class _Watchdog:
-    """Times the user code in one process, and decides whether that code is to blame for the process's death."""
+    """Watches the time and memory of the user code in one process, and decides whether it is to blame for a death."""
 
     def __init__(self, timeout_s: float) -> None:
         self.position: Position | None = None
@@ -73,35 +75,46 @@ class _Watchdog:
         self._is_hung = False
         #: Whether the garbage collector has been running for the second half of the timeout, so that it is what hangs.
         self._was_collecting = False
+        #: The memory that the code at ``position`` has taken, and the cause for a verdict if that is too much.
+        self._growth: MemoryGrowth | None = None
+        self._excess = ""
 
-    def is_hung(self, process: ExecutorLink, passed_s: float) -> bool:
-        """Return whether a busy process has made no progress within the timeout."""
+    def must_stop(self, process: ExecutorLink, passed_s: float, *, limits_memory: bool = True) -> bool:
+        """Return whether a busy process has made no progress within the timeout, or takes too much memory."""
         before, at = self.position, process.position()
         is_same = before is not None and before.step == at.step
         self.position, self.running_s = at, self.running_s + passed_s if is_same else 0.0
         self._was_collecting = at.is_collecting and (self._was_collecting or self.running_s < self._timeout_s / 2)
         self._is_hung = self.running_s > (self._timeout_s if at.object_id else max(self._timeout_s, _OWN_TIMEOUT_S))
-        return self._is_hung
+        if limits_memory and at.object_id and (use := process.memory_use()) is not None:
+            if not is_same or self._growth is None:
+                self._growth = MemoryGrowth(use, is_pickling=at.kind is FaultKind.PICKLING)
+            # The measurement counts only if the same code is still running.
+            self._excess = self._growth.add(use) if process.position().step == at.step else ""
+        return self._is_hung or bool(self._excess)
 
     def reset(self) -> None:
-        """Stop timing, since the process is idle or gone."""
-        self.position, self.running_s, self._is_hung = None, 0.0, False
+        """Stop watching, since the process is idle or gone."""
+        self.position, self.running_s, self._is_hung, self._excess = None, 0.0, False, ""
 
     def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
-        """Return the fault of a process that has died or hangs; None if its work should be tried again.
+        """Return the fault of a process that has died or must stop; None if its work should be tried again.
 
         A single death proves nothing, since a busy process that somebody kills is always running some method. A death
         in the garbage collector proves nothing either, if the collector may start by itself (``may_collect``): the
-        garbage may belong to any object.
+        garbage may belong to any object. Code that has taken too much memory gets a second attempt too, since another
+        process may have taken the rest of the memory for a moment.
         """
-        at, is_hung = process.position(), self._is_hung
+        is_hung, excess = self._is_hung, self._excess
+        at = self.position if excess and self.position else process.position()
         self.reset()
-        if not at.object_id or (may_collect and (self._was_collecting if is_hung else at.is_collecting)):
+        is_collecting = not excess and (self._was_collecting if is_hung else at.is_collecting)
+        if not at.object_id or (may_collect and is_collecting):
             return None
         if is_hung:
             return at.fault(f"did not return within method_timeout_s={self._timeout_s:g}")
         is_repeated, self._last_death = self._last_death == (at.slot, at.object_id), (at.slot, at.object_id)
-        return at.fault(process.cause_of_death()) if is_repeated else None
+        return at.fault(excess or process.cause_of_death()) if is_repeated else None
 
     def forgive(self) -> None:
         """Forget the last death, since the work that it interrupted has now succeeded."""
@@ -242,15 +255,18 @@ class Supervisor:
             self.fault = None
 
     def tick(self, now_s: float) -> None:
-        """Stop user code that has run for too long, and renew the standby."""
+        """Stop user code that has run for too long or taken too much memory, and renew the standby.
+
+        Restoring a snapshot may take any amount of memory: the size of the state is no method's fault.
+        """
         passed_s, self._ticked_at_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S), now_s
         watchdog = self._watchdog
         if self._pending is None:
             watchdog.reset()
-        elif watchdog.is_hung(self._executor, passed_s):
+        elif watchdog.must_stop(self._executor, passed_s, limits_memory=self._restoring is None):
             self._receive(self._executor, None)
         for snapshots in (self._snapshots, self._reloading):
-            if snapshots and snapshots.process and snapshots.watchdog.is_hung(snapshots.process, passed_s):
+            if snapshots and snapshots.process and snapshots.watchdog.must_stop(snapshots.process, passed_s):
                 self._receive(snapshots.process, None)
         at = watchdog.position
         self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
@@ -259,6 +275,10 @@ class Supervisor:
             if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
                 self._needs_standby = True
                 self._advance()
+
+    def memory_use(self) -> MemoryUse | None:
+        """Measure the memory of the executor and of its node. Returns None if that is not possible."""
+        return self._executor.memory_use()
 
     def close(self) -> None:
         """End all processes."""

@@ -75,6 +75,14 @@ groups:
           summary: "The log of ensemble {{ $labels.ensemble }} is nearly full. Commands wait when it is."
           description: "Run `concoord status`, and look for a replica that is behind or cannot take a snapshot."
 
+      - alert: ConcoordMemoryLow
+        expr: max by (ensemble, member) (2 * ray_concoord_memory_used_bytes - ray_concoord_memory_left_bytes) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node of {{ $labels.member }} of ensemble {{ $labels.ensemble }} has too little memory left for a snapshot."
+          description: "Delete data, or give the node more free memory. Ray kills the members when none is left."
+
       - alert: ConcoordOverloaded
         expr: sum by (ensemble) (rate(ray_concoord_refusals_total{reason=~"Busy|Overloaded"}[5m])) > 0.1
         for: 10m

@@ -83,6 +83,15 @@ tests:
         exp_samples: [{labels: '{alertname="ConcoordLogNearlyFull",ensemble="e"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'ray_concoord_memory_used_bytes{ensemble="e",member="replica-0"}', values: 40x30 60x30}
+      - {series: 'ray_concoord_memory_left_bytes{ensemble="e",member="replica-0"}', values: 100x61}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordMemoryLow",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'ray_concoord_refusals_total{ensemble="e",reason="Busy"}', values: 0x30 0+60x30}
       - {series: 'ray_concoord_refusals_total{ensemble="e",reason="CallTimeout"}', values: 0+60x61}
     promql_expr_test:

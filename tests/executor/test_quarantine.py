@@ -9,6 +9,7 @@ import importlib
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,9 @@ from concoord_ray.objects import Counter, Lock, Map, Queue
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.roles import executor_link
+from concoord_ray.roles.memory import MemoryUse
+from concoord_ray.roles.memory import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
 from tests.integration.waiting import until
 from tests.machine.log import Handle, calling
@@ -30,6 +34,16 @@ QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5
 SLOW = pytest.mark.slow
 
 
+def borrow(megabytes: int) -> int:
+    """Take memory slowly enough for the supervisor to see it, and go on after a MemoryError."""
+    pieces = []
+    for _ in range(megabytes):
+        with contextlib.suppress(MemoryError):
+            pieces.append(b"x" * (1 << 20))
+        time.sleep(0.01)
+    return len(pieces)
+
+
 def strike(bug: str) -> bool:
     if bug == "crash":
         ctypes.string_at(0)
@@ -37,6 +51,8 @@ def strike(bug: str) -> bool:
         os._exit(3)
     if bug == "native hang":
         sum(range(1 << 62))  # It never releases the interpreter lock.
+    if bug == "greed":
+        borrow(500)
     while bug == "hang":
         pass
     return False
@@ -82,6 +98,9 @@ class Buggy:
     def use_library(self, name: str) -> int:
         self.total += getattr(importlib.import_module("renamed_library"), name)(1).n
         return self.total
+
+    def borrow(self, megabytes: int) -> int:
+        return borrow(megabytes)
 
     def churn(self) -> int:
         return len([[each] for each in range(300_000)])
@@ -163,6 +182,43 @@ def test_a_bad_method_is_undone_and_its_object_resumed(here: Members, method: st
     here.client.call(Resume(bad))
     assert call(here, bad, "add") == 2
     until(lambda: not any(bad in each for each in quarantined(here)))
+
+
+def leave_memory(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:
+    """Let each executor seem to be alone on a node with so much memory left, and to grow 20 times as fast."""
+    first: dict[int, int] = {}
+
+    def memory_use(pid: int) -> MemoryUse | None:
+        use = real_memory_use(pid)
+        if use is None:
+            return None
+        taken_bytes = 20 * max(0, use.used_bytes - first.setdefault(pid, use.used_bytes))
+        return MemoryUse(use.used_bytes + taken_bytes, (megabytes << 20) - taken_bytes)
+
+    monkeypatch.setattr(executor_link, "memory_use", memory_use)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
+@pytest.mark.parametrize("method", ["add", pytest.param("read", marks=SLOW)])
+def test_a_method_that_takes_too_much_memory_is_undone(
+    here: Members, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leave_memory(monkeypatch, 1000)
+    bad = here.create(Buggy).object_id
+    with pytest.raises(Quarantined, match=rf"Buggy\.{method} took too much memory"):
+        call(here, bad, method, "greed")
+    here.client.call(Resume(bad))
+    assert call(here, bad, "add") == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
+def test_a_node_that_is_full_gets_a_warning_and_no_object_is_blamed(
+    here: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not any(each.memory_warning for each in here.directory().members)
+    leave_memory(monkeypatch, 0)
+    assert call(here, here.create(Buggy).object_id, "borrow", 30) == 30
+    assert any("are left on its node" in each.memory_warning for each in here.directory().members)
 
 
 def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:

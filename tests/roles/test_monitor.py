@@ -40,7 +40,7 @@ class Monitored(Cluster):
         return monitor
 
     def meter(self) -> Meter:
-        return self.monitors[self.leader].measure(self.leader.service)
+        return self.monitors[self.leader].measure(self.leader.service, None)
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -67,6 +67,9 @@ class SimulatedExecutor:
     def position(self) -> Position:
         return self._position
 
+    def memory_use(self) -> None:
+        return None
+
     def cause_of_death(self) -> str:
         return "crashed its process"
 

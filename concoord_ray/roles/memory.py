@@ -1,0 +1,132 @@
+"""Measure the memory of an executor and of its node, and decide when user code has taken too much.
+
+Ray's memory monitor kills workers when a node's memory use passes a threshold. It kills members first, and does not
+count their executors, so a method that allocates without bound would cost every member on the node. The supervisor
+stops such a method earlier. It watches the process from outside, and kills it. A limit inside the process would raise
+a MemoryError instead, which user code could catch on one replica and never see on another.
+
+Like Ray's monitor, this works only on Linux.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import NamedTuple
+
+#: Code that has taken less than this is never stopped.
+_HARMLESS_BYTES = 128 << 20
+#: No code is stopped while this much is left. It is more than several executors can take between two measurements.
+_PLENTY_BYTES = 2 << 30
+#: If less than this was left before the code ran, then the code is not what has filled the node.
+_SCARCE_BYTES = 512 << 20
+#: A snapshot takes up to this multiple of the state's size: one copy where it is pickled, and one in the replica.
+_SNAPSHOT_FACTOR = 2
+
+_PROC = "/proc"
+_CGROUP = "/sys/fs/cgroup"
+_FILE_BYTES = 1 << 15
+#: For versions 2 and 1 of cgroups: the files with limit, use and details, and the details that are only cached files.
+_CGROUP_FILES = (
+    ("memory.max", "memory.current", "memory.stat", "(?:in)?active_file"),
+    ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_(?:in)?active_file"),
+)
+
+
+class MemoryUse(NamedTuple):
+    """One measurement of an executor process and its node."""
+
+    #: The process's memory, without mapped files. A fork includes the pages that it shares with its parent.
+    used_bytes: int
+    #: How much more the node's processes may take before Ray kills workers. Negative if it is killing them.
+    left_bytes: int
+
+    @property
+    def warning(self) -> str:
+        """A warning for the status if the state may soon be too large for its node; otherwise empty."""
+        if self.left_bytes >= _SNAPSHOT_FACTOR * self.used_bytes:
+            return ""
+        return (
+            f"its objects take {_megabytes(self.used_bytes)}, and only {_megabytes(self.left_bytes)} are left on its "
+            f"node before Ray kills workers. A snapshot may not fit. Delete data, or give the node more free memory."
+        )
+
+
+class MemoryGrowth:
+    """The memory that one execution of a method, or of other user code, has taken so far.
+
+    The code has taken too much once it has taken more than is left. This rule needs no count of the replicas on the
+    node, which all run the same method: one replica is stopped at half of the memory that was left, and three are
+    stopped at a quarter each. The rest is the margin by which the supervisor is ahead of Ray.
+    """
+
+    def __init__(self, first: MemoryUse, *, is_pickling: bool) -> None:
+        self._first = first
+        self._most_left_bytes = first.left_bytes
+        #: Pickling a large state has to copy it, which is no fault of the code that does it.
+        self._harmless_bytes = max(_HARMLESS_BYTES, _SNAPSHOT_FACTOR * first.used_bytes if is_pickling else 0)
+
+    def add(self, use: MemoryUse) -> str:
+        """Add a measurement. Returns the cause for a verdict if the code has taken too much, and otherwise ""."""
+        taken_bytes = use.used_bytes - self._first.used_bytes
+        self._most_left_bytes = max(self._most_left_bytes, use.left_bytes)
+        if taken_bytes < self._harmless_bytes or self._most_left_bytes < _SCARCE_BYTES:
+            return ""
+        if use.left_bytes >= min(taken_bytes, _PLENTY_BYTES):
+            return ""
+        return (
+            f"took too much memory: it was stopped at {_megabytes(taken_bytes)}, when its node had only "
+            f"{_megabytes(use.left_bytes)} left"
+        )
+
+
+def memory_use(pid: int) -> MemoryUse | None:
+    """Measure a process and this node. Returns None if the process has ended, or the system is not Linux."""
+    try:
+        return MemoryUse(_process_bytes(pid), left_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+
+
+def _process_bytes(pid: int) -> int:
+    """Return the memory of a process, without mapped files, which the kernel can drop."""
+    return _sum_of("RssAnon:|RssShmem:", _read(f"{_PROC}/{pid}/status")) << 10
+
+
+def left_bytes() -> int:
+    """Return how much memory is left below the threshold of Ray's monitor, computed as Ray does.
+
+    Ray looks at the container if that has a limit, and otherwise at the machine. Workers inherit its settings as
+    environment variables.
+    """
+    machine = _read(f"{_PROC}/meminfo")
+    total_bytes = _sum_of("MemTotal:", machine) << 10
+    used_bytes = total_bytes - (_sum_of("MemAvailable:", machine) << 10)
+    for limit_file, use_file, details_file, cached in _CGROUP_FILES:
+        limit = _read(f"{_CGROUP}/{limit_file}").strip() if os.access(f"{_CGROUP}/{limit_file}", os.R_OK) else "max"
+        if limit != "max" and int(limit) < total_bytes:
+            total_bytes = int(limit)
+            used_bytes = int(_read(f"{_CGROUP}/{use_file}")) - _sum_of(cached, _read(f"{_CGROUP}/{details_file}"))
+    threshold_bytes = int(total_bytes * float(os.environ.get("RAY_memory_usage_threshold", "0.95")))  # noqa: SIM112
+    free_bytes = int(os.environ.get("RAY_min_memory_free_bytes", "-1"))  # noqa: SIM112
+    if free_bytes >= 0:
+        threshold_bytes = max(threshold_bytes, total_bytes - free_bytes)
+    return threshold_bytes - used_bytes
+
+
+def _read(path: str) -> str:
+    """Read a small file of the kernel. This happens at each tick, so it avoids the cost of a text file."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, _FILE_BYTES).decode(errors="replace")
+    finally:
+        os.close(descriptor)
+
+
+def _sum_of(names: str, text: str) -> int:
+    """Return the sum of the numbers in those lines of a text whose names match a pattern."""
+    return sum(map(int, re.findall(rf"\n(?:{names})\s+(\d+)", f"\n{text}")))
+
+
+def _megabytes(size_bytes: int) -> str:
+    return f"{max(0, size_bytes) >> 20:,} MB"
