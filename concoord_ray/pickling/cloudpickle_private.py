@@ -84,6 +84,18 @@ def with_globals(reduction: Any, namespace: Any) -> Any:
     return make, (code, namespace, *arguments), *more
 
 
+def with_bytecode(reduction: Any, code: CodeType) -> Any:
+    """Return the reduction of a function, changed so that the function is restored with other bytecode."""
+    make, (_, *arguments), *more = reduction
+    return make, (code, *arguments), *more
+
+
+def reduce_with_file_name(code: CodeType) -> Any:
+    """Reduce bytecode as cloudpickle does, but keep the name of its file, which later releases of cloudpickle drop."""
+    make, arguments = REDUCERS[CodeType](code)
+    return make, tuple(code.co_filename if type(x) is str and x == "<dynamic-code>" else x for x in arguments)
+
+
 def with_own_cells(reduction: Any, function: FunctionType) -> Any:
     """Return the reduction of a function, changed to pickle the closure's cells instead of their values.
 

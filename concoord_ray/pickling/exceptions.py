@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import traceback
 from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any
 
 import msgspec
 
+from concoord_ray.pickling.tracebacks import format_traceback
 from concoord_ray.pickling.values import builtin_base, decode, encode, rebuild_error
 from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -100,7 +100,7 @@ def _builtin_state(error: BaseException) -> dict[str, Any]:
 
 def _traceback_of(error: BaseException) -> str:
     try:
-        text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
+        text = format_traceback(error)
     except BaseException as another:  # ``traceback`` runs user code.
         if is_out_of_memory(another):
             raise

@@ -5,6 +5,7 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 - Code that is **not installed** is sent by value, and so is the rest of its top-level package. An ensemble outlives its
   drivers, so it cannot import modules that only they have.
 - A class is sent with its **version** (see ``versions``). On a replica, ``resolving`` decides which class to use.
+- A function is sent with its **source lines**, for tracebacks (see ``tracebacks``).
 - This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
 - A **handle** is sent as the id of its object, and the executor decodes it as the object itself. That is how two
@@ -23,7 +24,7 @@ import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from operator import attrgetter
-from types import FunctionType, ModuleType, resolve_bases
+from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -34,6 +35,7 @@ from typing_extensions import override
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
     ConvertingUnpickler,
+    copies_function,
     fill_class,
     has_class_id,
     import_module,
@@ -42,9 +44,12 @@ from concoord_ray.pickling.cloudpickle_private import (
     make_typevar,
     pickled_name,
     reduce_typevar,
+    reduce_with_file_name,
+    with_bytecode,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.pickling.fields import as_instance_of, known_fields
+from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.pickling.versions import (
     LruCache,
     Version,
@@ -114,6 +119,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if issubclass(kind, BaseException) and _needs_rebuilding(kind):
             cls, args, *state = obj.__reduce_ex__(_PROTOCOL)
             return rebuild_error, (cls, args), *state
+        if kind is CodeType:
+            return reduce_with_file_name(obj) if has_source(obj) else NotImplemented
         if kind is object:
             name = self._sentinel_name(obj)
             return NotImplemented if name is None else (_sentinel, (name,))
@@ -212,7 +219,10 @@ class _ClassPickler(CodePickler):
         elif issubclass(type(obj), type) and goes_by_value(obj):
             self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
             self._namespaces[f"{name_of(obj)}."] = vars(obj)
-        return super()._reduce_code(obj)
+        reduced = super()._reduce_code(obj)
+        if copies_function(reduced) and not _is_pythons(obj):
+            return with_bytecode(reduced, with_source(obj.__code__))
+        return reduced
 
     @override
     def _sentinel_name(self, sentinel: object) -> str | None:
@@ -233,6 +243,11 @@ class _ClassPickler(CodePickler):
         if self.referred is not None:
             self.referred.append(obj)
         return obj.concoord_reference()
+
+
+def _is_pythons(function: FunctionType) -> bool:
+    """Return whether a function's code is in the standard library, like the wrappers that its decorators make."""
+    return str(function.__globals__.get("__name__")).partition(".")[0] in sys.stdlib_module_names
 
 
 class _Pickler(_ClassPickler):

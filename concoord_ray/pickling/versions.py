@@ -48,6 +48,7 @@ import cloudpickle
 from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code, variables_of
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
+from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.introspection import identity
@@ -515,7 +516,7 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 
 
 def _of_code(code: CodeType) -> list[Any]:
-    consts = code.co_consts
+    consts = own_constants(code)
     if consts and type(consts[0]) is str and not code.co_name.startswith("<"):
         consts = (None, *consts[1:])  # The docstring.
     return [

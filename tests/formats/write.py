@@ -113,6 +113,8 @@ def main() -> None:
     for name in (app.__name__, "dataclasses", "reprlib"):  # Functions take the paths of their modules along.
         ship_by_value(name.partition(".")[0])  # Decided by the true path.
         sys.modules[name].__file__ = name.replace(".", "/") + ".py"
+    source = (Path(__file__).parent / "app.py").read_text(encoding="utf-8")
+    exec(compile(source, app.__file__, "exec"), vars(app))  # Bytecode takes the path of its file along too.
     holder, ids = first_half()
     log = holder.log
     assert isinstance(log, RestoredLog)

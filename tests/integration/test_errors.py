@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -132,7 +133,8 @@ def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
     with pytest.raises(LookupError) as caught:
         call(Faulty.remote().chain)
     shown = "".join(map(str, (caught.value, caught.value.__cause__)))
-    assert "in chain" in shown
+    assert re.search(rf'File "{re.escape(__file__)}", line \d+, in chain\n +\S', shown)
+    assert "concoord_ray/store" not in shown
     assert "KeyError: 'a key'" in shown
 
 

@@ -1,0 +1,79 @@
+"""Tracebacks of replicated methods, with the file, line number and source line of the user's code.
+
+A replica cannot read the user's files: they may be on another machine, or edited since, or cells of a notebook. So the
+process that sends a function attaches its source lines to the bytecode, as one more constant that no instruction uses.
+They then go wherever the bytecode goes, into the log and into snapshots. They are not part of a class's version.
+
+The text of a traceback is part of a reply, so it must be the same on every replica. It has no path of a replica's node.
+"""
+
+from __future__ import annotations
+
+import functools
+import linecache
+import traceback
+from pathlib import PurePath
+from types import CodeType, FrameType
+from typing import Any
+
+from concoord_ray.protocol.tags import PACKAGE
+
+#: The attached constant is (this mark, ((line number, text), ...)).
+_MARK = "concoord source"
+#: The frames of these packages are shown although they are ours: their functions are the methods that users call.
+_SHOWN_PACKAGES = (f"{PACKAGE}.objects.", f"{PACKAGE}.classic.")
+
+
+def with_source(code: CodeType) -> CodeType:
+    """Return bytecode with its source lines attached, also to the functions that are defined inside it."""
+    return code if has_source(code) else _with_source(code, code.co_filename)
+
+
+@functools.lru_cache(maxsize=4096)
+def _with_source(code: CodeType, file: str) -> CodeType:
+    """``file`` is part of the cache's key, since equal bytecode may come from different files."""
+    linecache.checkcache(file)
+    numbers = sorted({number for _, _, number in code.co_lines() if number})
+    lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)
+    constants = (with_source(each) if type(each) is CodeType else each for each in code.co_consts)
+    return code.replace(co_consts=(*constants, (_MARK, lines)))
+
+
+def has_source(code: CodeType) -> bool:
+    """Return whether source lines are attached to bytecode."""
+    last = code.co_consts[-1] if code.co_consts else None
+    return type(last) is tuple and len(last) == 2 and type(last[0]) is str and last[0] == _MARK
+
+
+def own_constants(code: CodeType) -> tuple[Any, ...]:
+    """Return the constants of bytecode, without attached source lines."""
+    return code.co_consts[:-1] if has_source(code) else code.co_consts
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an exception and its causes as Python does, but without the frames of the machinery that called it."""
+    whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
+    pending: list[tuple[Any, Any]] = [(whole, error)]
+    for summary, each in pending:  # The loop appends to it.
+        frames = [_entry(*step) for step in traceback.walk_tb(each.__traceback__) if _is_shown(step[0])]
+        summary.stack = traceback.StackSummary.from_list(frames)
+        links = (summary.__cause__, each.__cause__), (summary.__context__, each.__context__)
+        pending += (link for link in links if link[0] is not None)
+        if getattr(summary, "exceptions", None):  # An ExceptionGroup.
+            pending += zip(summary.exceptions, each.exceptions, strict=True)
+    return "".join(whole.format())
+
+
+def _is_shown(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return not module.startswith(f"{PACKAGE}.") or module.startswith(_SHOWN_PACKAGES)
+
+
+def _entry(frame: FrameType, number: int) -> tuple[str, int, str, str]:
+    """Return file, line number, function and source line. An installed file is named as in "json/decoder.py"."""
+    code = frame.f_code
+    if has_source(code):
+        return code.co_filename, number, code.co_name, dict(code.co_consts[-1][1]).get(number, "")
+    path = PurePath(code.co_filename)
+    depth = str(frame.f_globals.get("__name__")).count(".") + 1 + (path.stem == "__init__")
+    return "/".join(path.parts[-depth:]), number, code.co_name, linecache.getline(code.co_filename, number or 0)
