@@ -43,6 +43,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.net.blocking import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, Handler
+from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
 from concoord_ray.net.links import Listener
 from concoord_ray.net.sockets import new_event_loop
@@ -226,9 +227,9 @@ class Endpoint(Handler):
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, connection.close)
 
     @override
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Payload]) -> None:
         try:
-            asked = _decode_ask(payloads[0]).nonce
+            asked = _decode_ask(payloads[0] if isinstance(payloads[0], bytes) else b"").nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
             logger.warning("an endpoint received an invalid request: %s", error)
             connection.close()

@@ -24,10 +24,11 @@ from typing import Any
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.net.frames import FrameParser, frames
+from concoord_ray.net.frames import FrameParser, Payload, frames
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.jobs import (
     READ_BYTES,
+    Execute,
     ExecutorRequest,
     ExecutorResponse,
     Fork,
@@ -55,7 +56,7 @@ class _ReplicaLink:
         self._file = marker_descriptor
         self._parser = FrameParser()
         #: Requests that have arrived and were not handled yet, still encoded.
-        self._received: list[bytes] = []
+        self._received: list[Payload] = []
         #: The descriptors that came with the last ``Fork``.
         self._descriptors: tuple[int, ...] = ()
         self._children: list[int] = []
@@ -71,7 +72,11 @@ class _ReplicaLink:
             if ancillary:
                 self._descriptors = struct.unpack("2i", ancillary[0][2])
             self._received = self._parser.feed(data)
-        request: ExecutorRequest = _decode(self._received.pop(0))
+        payload = self._received.pop(0)
+        request: ExecutorRequest = _decode(payload if isinstance(payload, bytes) else payload.head)
+        if not isinstance(payload, bytes):
+            assert type(request) is Execute, "only the last value of a job is attached"
+            request.values.append(payload.value)
         return request
 
     def respond(self, response: ExecutorResponse) -> None:

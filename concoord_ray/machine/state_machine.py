@@ -35,6 +35,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
+    LARGE_BYTES,
     NO_SLOT_AFTER,
     PLAIN,
     Acknowledge,
@@ -63,6 +64,7 @@ from concoord_ray.protocol.commands import (
     Verdict,
     decode_batch,
     decode_command,
+    decode_large_command,
 )
 from concoord_ray.protocol.marker import MARKER, Marker, mark
 from concoord_ray.protocol.messages import Reply
@@ -267,7 +269,7 @@ class StateMachine:
                     calls.applied.replies.append(reply)
                 return
         try:
-            command = decode_command(entry.command)
+            command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             refusal = refuse(ProtocolViolation(f"The command cannot be decoded: {error}"))
             if session is not None and entry.seq:
@@ -436,7 +438,7 @@ class StateMachine:
         if state.unreadable:
             return None
         try:
-            command = decode_command(entry.command)
+            command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
         effects = ReadOnlyEffects(self.calls)

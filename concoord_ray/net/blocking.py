@@ -71,7 +71,7 @@ class BlockingConnection:
         data = self._sock.recv(_READ_BYTES)
         if not data:
             raise ConnectionResetError("the peer has closed the connection")
-        return self._parser.feed(data)
+        return self._parser.feed(data)  # type: ignore[return-value]  # Only members are sent an ``Attached``.
 
     def descriptor(self) -> int:
         """Return the file descriptor of the socket, -1 once it is closed."""

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, FrameTooLarge, ProtocolViolation
-from concoord_ray.net.frames import HEADER_BYTES, FrameParser, bad_length, cut, frame, pack_length
+from concoord_ray.net.frames import HEADER_BYTES, Attached, FrameParser, Payload, bad_length, cut, frame, pack_length
 from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason, channel_binding
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
 
@@ -110,7 +110,7 @@ class Handler(Protocol):
     def opened(self, connection: Connection) -> None:
         """Take a new connection; ``connection.peer`` is authenticated."""
 
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Payload]) -> None:
         """Take every payload that one read completed, in order."""
 
     def closed(self, connection: Connection, error: Exception | None) -> None:
@@ -224,7 +224,7 @@ class Connection(asyncio.Protocol):
         if data:
             self.data_received(data)
 
-    def send(self, payload: bytes, *, urgent: bool = False) -> bool:
+    def send(self, payload: Payload, *, urgent: bool = False) -> bool:
         """Queue one frame. It is written when the running handler returns, or at the end of the loop's turn.
 
         An ``urgent`` frame overtakes the whole queue if that is longer than one piece, and is queued normally
@@ -242,9 +242,10 @@ class Connection(asyncio.Protocol):
         if self._queued_bytes > self._queue_limit_bytes:
             self._overflow()
             return False
-        if length > _PIECE_BYTES:
-            self._outgoing.extend(cut(payload, _PIECE_BYTES))
-            self._queued_bytes += (length - 1) // _PIECE_BYTES * HEADER_BYTES
+        if length > _PIECE_BYTES or isinstance(payload, Attached):
+            parts = list(cut(payload, _PIECE_BYTES))
+            self._outgoing += parts
+            self._queued_bytes += (len(parts) // 2 - 1) * HEADER_BYTES
         elif urgent and self._queued_bytes > _PIECE_BYTES:
             self._urgent += (pack_length(length), payload)
             self._urgent_bytes += length + HEADER_BYTES

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from concoord_ray.config import LARGEST_FRAME_BYTES
 from concoord_ray.errors import FrameTooLarge, ProtocolViolation
@@ -17,10 +18,30 @@ from concoord_ray.errors import FrameTooLarge, ProtocolViolation
 HEADER_BYTES = 4
 _PIECE = 1 << 31
 _LAST = 1 << 30
+#: Without ``_PIECE``, the second bit marks the head of an ``Attached``.
+_HEAD = _LAST
 #: Parts of a payload below this size, or below a quarter of their read, are copied: a view keeps the whole read alive.
 _KEPT_BYTES = 16 << 10
 pack_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
+
+
+@dataclass(frozen=True, slots=True)
+class Attached:
+    """A payload in two parts: an encoded message in which one large value was left empty, and that value.
+
+    The value is sent from the bytes object that the sender already has, and arrives as a bytes object of its own. So
+    neither encoding nor decoding the message copies it.
+    """
+
+    head: bytes
+    value: bytes
+
+    def __len__(self) -> int:
+        return len(self.head) + len(self.value)
+
+
+Payload = bytes | Attached
 
 
 def frame(payload: bytes) -> bytes:
@@ -39,8 +60,15 @@ def frames(payload: bytes) -> bytes:
     return b"".join(cut(payload, LARGEST_FRAME_BYTES))
 
 
-def cut(payload: bytes, piece_bytes: int) -> Iterator[bytes | memoryview]:
-    """Yield ``payload`` in pieces of at most ``piece_bytes``: the length of each, then the piece itself."""
+def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
+    """Yield ``payload`` in pieces of at most ``piece_bytes``: the length of each, then the piece itself.
+
+    The head of an ``Attached`` comes first, and is not cut.
+    """
+    if isinstance(payload, Attached):
+        yield pack_length(_HEAD | len(payload.head))
+        yield payload.head
+        payload = payload.value
     view = memoryview(payload)
     for start in range(0, len(payload), piece_bytes):
         piece = view[start : start + piece_bytes]
@@ -72,7 +100,8 @@ class FrameParser:
 
     A frame is a 4-byte big-endian length, then that many bytes of payload. A large payload may be sent in pieces, each
     with its own length, whose highest bit says that it is a piece, and the next bit whether it is the last. Whole
-    frames may stand between the pieces of a payload, pieces of another payload may not.
+    frames may stand between the pieces of a payload, pieces of another payload may not. A length with only the second
+    bit set marks the head of an ``Attached``. The pieces that follow it are its value.
 
     - A payload has between one byte and the limit. Any other length is rejected as soon as its four bytes are there,
       before anything is buffered for it. After a violation neither parser nor connection is used again.
@@ -81,10 +110,10 @@ class FrameParser:
     """
 
     __slots__ = (
+        "_attached_to",
         "_chunks",
+        "_flags",
         "_head",
-        "_is_last",
-        "_is_piece",
         "_max_frame_bytes",
         "_max_payload_bytes",
         "_missing_bytes",
@@ -99,13 +128,15 @@ class FrameParser:
         self._head = b""
         self._chunks: list[bytes | memoryview] = []
         self._missing_bytes = 0
-        #: Whether the incomplete part is a piece, and the last one.
-        self._is_piece = self._is_last = False
+        #: The two highest bits of the length of the incomplete part: 0 for a whole frame.
+        self._flags = 0
         #: The pieces received of an unfinished payload, and their size including the incomplete one.
         self._pieces: list[bytes | bytearray | memoryview] = []
         self._size = 0
+        #: The head of the unfinished payload, if that is an ``Attached``.
+        self._attached_to = b""
 
-    def feed(self, data: bytes) -> list[bytes]:
+    def feed(self, data: bytes) -> list[Payload]:
         """Take ``data`` and return every payload that it completes.
 
         Raises ProtocolViolation on a length that is zero or above the limit. Payloads completed earlier in the same
@@ -116,7 +147,7 @@ class FrameParser:
             payload = data.removeprefix(pack_length(length))
             if len(payload) == length:  # The most common read is one whole frame.
                 return [payload]
-        payloads: list[bytes] = []
+        payloads: list[Payload] = []
         position = self._missing_bytes
         if position:
             if len(data) < position:
@@ -133,7 +164,7 @@ class FrameParser:
         while (start := position + 4) <= end:
             (length,) = _length_at(data, position)
             if 0 < length <= self._max_frame_bytes:
-                self._is_piece = False
+                self._flags = 0
                 position = start + length
                 if position <= end:
                     payloads.append(data[start:position])
@@ -151,25 +182,29 @@ class FrameParser:
         return payloads
 
     def _begin_piece(self, header: int) -> int:
-        """Check the header of a piece and return the piece's length."""
+        """Check the header of a piece or of a head, and return its length."""
         length = header & (_LAST - 1)
-        if not header & _PIECE or not length or self._size + length > self._max_payload_bytes:
+        self._flags = header - length
+        is_in_order = self._flags & _PIECE or (self._flags == _HEAD and not self._size)
+        if not is_in_order or not length or self._size + length > self._max_payload_bytes:
             raise bad_length(header, self._max_payload_bytes, self._size)
         self._size += length
-        self._is_piece, self._is_last = True, bool(header & _LAST)
         return length
 
-    def _complete(self, payloads: list[bytes]) -> None:
-        """Finish a frame or a piece, of which all chunks are there."""
-        if not self._is_piece:
+    def _complete(self, payloads: list[Payload]) -> None:
+        """Finish a frame, a head or a piece, of which all chunks are there."""
+        if not self._flags:
             payloads.append(b"".join(self._chunks))
+        elif self._flags == _HEAD:
+            self._attached_to = b"".join(self._chunks)
         else:
             for chunk in self._chunks:
                 self._keep(chunk)
-            if self._is_last:
-                payloads.append(b"".join(self._pieces))
+            if self._flags & _LAST:
+                whole = b"".join(self._pieces)
+                payloads.append(Attached(self._attached_to, whole) if self._attached_to else whole)
                 self._pieces.clear()
-                self._size = 0
+                self._size, self._attached_to = 0, b""
         self._chunks.clear()
 
     def _keep(self, chunk: bytes | memoryview) -> None:

@@ -36,6 +36,7 @@ from concoord_ray.net.connection import (
     HandshakeTransport,
     SendPosition,
 )
+from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import (
     Address,
     ConnectorHandshake,
@@ -284,7 +285,7 @@ class LinksOwner(Protocol):
     def link_opened(self, member: Member) -> None:
         """Handle a new connection with ``member``. A member may have more than one connection."""
 
-    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+    def link_received(self, member: Member, payloads: list[Payload]) -> None:
         """Handle payloads received from ``member``."""
 
     def link_has_room(self, then: Callable[[], None]) -> None:
@@ -353,7 +354,7 @@ class Links(Handler):
         found = {member: dialer.address for member, dialer in self._dialers.items() if member.role is role}
         return {member: address for member, address in found.items() if address is not None}
 
-    def send(self, to: Member, payload: bytes, *, urgent: bool = False) -> bool:
+    def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
         """Send a frame to a member. Returns False, with nothing sent, if it is not connected or too slow.
 
         An ``urgent`` frame may overtake others, see ``Connection.send``.
@@ -431,7 +432,7 @@ class Links(Handler):
         self._owner.link_opened(member)
 
     @override
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Payload]) -> None:
         self._owner.link_received(connection.peer.member, payloads)
 
     @override

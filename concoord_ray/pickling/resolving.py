@@ -52,6 +52,21 @@ Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
 
 
+class _ViewReader(io.RawIOBase):
+    """A file on a memoryview, which ``io.BytesIO`` would copy. Pickle reads an array straight into its final memory."""
+
+    def __init__(self, data: bytes | memoryview) -> None:
+        self._left = memoryview(data)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        part, self._left = self._left[: len(buffer)], self._left[len(buffer) :]
+        memoryview(buffer)[: len(part)] = part
+        return len(part)
+
+
 class ClassTable:
     """Resolves the classes in pickles for one group.
 
@@ -106,7 +121,7 @@ class ClassTable:
         Raises ValueError if it contains an instance that cannot be converted to the version of its class that the
         object's code uses.
         """
-        loaded = Unpickler(io.BytesIO(data), self.makers, resolve).load()
+        loaded = Unpickler(io.BytesIO(data) if type(data) is bytes else _ViewReader(data), self.makers, resolve).load()
         if not self._edited:
             return loaded
         return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()

@@ -383,7 +383,7 @@ class Unpickler(pickle.Unpickler):
 
     def __init__(
         self,
-        file: io.BytesIO | ChunkedReader,
+        file: io.BytesIO | io.RawIOBase | ChunkedReader,
         makers: Makers | Callable[[], Makers],
         resolve: Callable[[Any, Any], Any] | None = None,
     ) -> None:

@@ -12,13 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum, IntFlag
-from typing import NamedTuple, Union
+from typing import NamedTuple, Union, get_args
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.tags import stored
 
+#: Above this size, avoiding a copy of a command or batch saves more time than the detour costs.
+LARGE_BYTES = 256 << 10
 #: Values of ``Verdict.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``Verdict.slot`` of a fault in a read or a snapshot, until the leader proposes it.
@@ -525,8 +528,46 @@ decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
 def decode_batch(value: bytes) -> Batch:
-    """Decode a slot's value. A stop-sign becomes a batch without entries that carries it."""
-    return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_batch(value)
+    """Decode a slot's value. A stop-sign becomes a batch without entries that carries it.
+
+    A command above ``LARGE_BYTES`` is not copied: it is a read-only memoryview of ``value``.
+    """
+    if is_stop_sign(value):
+        return Batch(0, 0, (), value)
+    return _decode_batch(value) if len(value) <= LARGE_BYTES else _decode_large_batch(value)
+
+
+class _EntryView(Entry, frozen=True):
+    command: memoryview  # type: ignore[assignment]
+
+
+class _BatchView(Batch, frozen=True):
+    entries: tuple[_EntryView, ...]
+
+
+class _CallView(Call, frozen=True, tag=Call.__struct_config__.tag):
+    args: memoryview  # type: ignore[assignment]
+
+
+_decode_batch_view = msgspec.msgpack.Decoder(_BatchView).decode
+_decode_command_view = msgspec.msgpack.Decoder(
+    Union[tuple(_CallView if each is Call else each for each in get_args(Command))]
+).decode
+
+
+def _decode_large_batch(value: bytes) -> Batch:
+    batch = Batch(*astuple(_decode_batch_view(value)))
+    entries = []
+    for each in batch.entries:
+        command = each.command if len(each.command) > LARGE_BYTES else bytes(each.command)
+        entries.append(Entry(each.session, each.seq, each.acks, command))
+    return replace(batch, entries=tuple(entries))
+
+
+def decode_large_command(encoded: bytes) -> Command:
+    """Decode a command. The ``args`` of a ``Call`` are a read-only memoryview, which must be copied to be stored."""
+    command: Command = _decode_command_view(encoded)
+    return Call(*astuple(command)) if type(command) is _CallView else command
 
 
 def decode_outline(value: bytes) -> Batch:

@@ -13,12 +13,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from typing import cast
 
 import msgspec
 
-from concoord_ray.net.frames import FrameParser, frames
-from concoord_ray.protocol.commands import encode_message
-from concoord_ray.protocol.jobs import READ_BYTES, ExecutorRequest, ExecutorResponse, Fork
+from concoord_ray.config import LARGEST_FRAME_BYTES
+from concoord_ray.net.frames import Attached, FrameParser, cut, frames
+from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
+from concoord_ray.protocol.jobs import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
 from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.memory import MemoryUse, memory_use
@@ -51,7 +53,7 @@ class ExecutorLink:
         self._file = _marker_file()
         self._spawned: subprocess.Popen[bytes] | None = None
         self._parser = FrameParser()
-        self._unsent = memoryview(b"")
+        self._unsent: list[memoryview] = []
         self._stream: Iterator[ExecutorRequest] = iter(())
         self.is_open = True
         self._loop.add_reader(self._socket.fileno(), self._read)
@@ -80,13 +82,19 @@ class ExecutorLink:
 
     def send(self, request: ExecutorRequest) -> None:
         """Send a request to this process, which must be idle."""
+        if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
+            # Without reads, the rest of a job is small enough for one frame.
+            head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
+            self._unsent += map(memoryview, cut(Attached(head, request.values[-1]), LARGEST_FRAME_BYTES))
+            self._loop.add_writer(self._socket.fileno(), self._write)
+            return
         frame = frames(encode_message(request))
         try:
             sent = self._socket.send(frame)
         except ConnectionError:  # ``_read`` reports the death.
             return
         if sent < len(frame):
-            self._unsent = memoryview(frame)[sent:]
+            self._unsent.append(memoryview(frame)[sent:])
             self._loop.add_writer(self._socket.fileno(), self._write)
 
     def stream(self, requests: Iterator[ExecutorRequest]) -> None:
@@ -135,9 +143,13 @@ class ExecutorLink:
             if request is None:
                 self._loop.remove_writer(self._socket.fileno())
                 return
-            self._unsent = memoryview(frames(encode_message(request)))
+            self._unsent.append(memoryview(frames(encode_message(request))))
         with contextlib.suppress(BlockingIOError, ConnectionError):  # ``_read`` reports a death.
-            self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
+            sent = self._socket.sendmsg(self._unsent)
+            while self._unsent and sent >= len(self._unsent[0]):
+                sent -= len(self._unsent.pop(0))
+            if sent:
+                self._unsent[0] = self._unsent[0][sent:]
 
     def _read(self) -> None:
         try:
@@ -152,7 +164,7 @@ class ExecutorLink:
             return
         for payload in self._parser.feed(data):
             if self.is_open:
-                self._receiver(self, _decode(payload))
+                self._receiver(self, _decode(cast("bytes", payload)))
 
 
 def _marker_file() -> int:

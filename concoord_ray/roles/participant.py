@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.links import Links, LinksOwner, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
@@ -37,7 +38,7 @@ from concoord_ray.roles.directory import (
     MemberReport,
     Report,
 )
-from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode
+from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
 
 logger = logging.getLogger(__name__)
 
@@ -250,7 +251,7 @@ class Participant(LinksOwner):
 
     def send(self, to: Member, message: WireMessage) -> None:
         """Send a message; it is lost if the member is not connected."""
-        self.links.send(to, encode(message), urgent=type(message) in URGENT)
+        self.links.send(to, to_payload(message), urgent=type(message) in URGENT)
 
     def tell_registries(self) -> None:
         """Report to all registries now."""
@@ -277,7 +278,7 @@ class Participant(LinksOwner):
         self.fail_stop.step(self._opened, member)
 
     @override
-    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+    def link_received(self, member: Member, payloads: list[Payload]) -> None:
         """A payload that cannot be decoded is dropped."""
         if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
             return
@@ -287,7 +288,7 @@ class Participant(LinksOwner):
         try:
             for payload in payloads:
                 try:
-                    message = decode(payload)
+                    message = decode(payload) if isinstance(payload, bytes) else from_attached(payload)
                 except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
                     logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
                     continue
@@ -409,7 +410,7 @@ class PeerLinks(Protocol):
     def send_position(self, to: Member, /) -> SendProgress | None:
         """Return the current end of what was sent to a member; None if it is not connected."""
 
-    def send(self, to: Member, payload: bytes, /, *, urgent: bool = False) -> bool:
+    def send(self, to: Member, payload: Payload, /, *, urgent: bool = False) -> bool:
         """Send a payload; return False if the member is not connected."""
 
     def send_now(self, to: Member, payload: bytes, /) -> bool:
@@ -515,7 +516,7 @@ class PeerSender:
 
     def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
         to = [member for member in send.to if self._may_send(member, large, now_s)]
-        payload = encode(send.message) if to else b""
+        payload = to_payload(send.message) if to else b""
         for member in to:
             if self._links.send(member, payload):
                 self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._links.send_position(member)))

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TypeVar, Union
 
 import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.net.frames import Attached, Payload
 from concoord_ray.paxos.messages import (
     Behind,
     CatchUp,
@@ -26,7 +28,7 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
     TakeOver,
 )
-from concoord_ray.protocol.commands import Outcome, Verdict
+from concoord_ray.protocol.commands import LARGE_BYTES, Outcome, Verdict
 from concoord_ray.protocol.messages import (
     Burst,
     Busy,
@@ -95,6 +97,32 @@ URGENT = frozenset((P1a, P2b, Ping, Pong, Heartbeat, Progress, CatchUp, Followin
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(WireMessage).decode
+
+
+def to_payload(message: WireMessage) -> Payload:
+    """Encode a message. If it carries a large command or batch, attach that without copying it."""
+    if type(message) is Request or type(message) is Read:
+        value = message.entry.command
+    elif type(message) is P2a:
+        value = message.value
+    else:
+        value = message.values[-1] if type(message) is Decisions and message.values else b""
+    return encode(message) if len(value) <= LARGE_BYTES else Attached(encode(_with_value(message, b"")), value)
+
+
+def from_attached(payload: Attached) -> WireMessage:
+    """Decode a message with an attached value. Raises ValueError, as ``decode`` does."""
+    return _with_value(decode(payload.head), payload.value)
+
+
+def _with_value(message: WireMessage, value: bytes) -> WireMessage:
+    if type(message) is Request or type(message) is Read:
+        return replace(message, entry=replace(message.entry, command=value))
+    if type(message) is P2a:
+        return replace(message, value=value)
+    if type(message) is Decisions and message.values:
+        return replace(message, values=(*message.values[:-1], value))
+    raise ValueError(f"nothing can be attached to this {type(message).__name__}")
 
 
 _To = TypeVar("_To")

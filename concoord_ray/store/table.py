@@ -339,6 +339,7 @@ class ObjectTable:
     # Guards.
 
     def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
+        command = msgspec.structs.replace(command, args=bytes(command.args))  # Large ones are a memoryview.
         given: list[int] = []
         condition = record.guards.condition(command, sees_arguments=_guard_of(record, command).sees_arguments)
         with self._reading(record):

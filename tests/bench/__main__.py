@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import ray
 
 import concoord_ray as concoord
@@ -192,6 +193,28 @@ def _sizes(rounds: int) -> list[Row]:
     return [*found, *rows(waking, "release with 10 waiters", {"release with 10,000 waiters": 1.2})]
 
 
+class Sink:
+    """An object that is given arrays. As a Ray actor it is an async one."""
+
+    async def take(self, array: Any) -> int:
+        """Return the array's length."""
+        return len(array)
+
+
+def _arrays(rounds: int) -> list[Row]:
+    """Measure calls with a NumPy array as the argument."""
+    actor: Any = ray.remote(num_cpus=0)(Sink)
+    bare, sink = actor.remote(), concoord.replicated(Sink).options(ensemble="bench").remote()
+
+    def measure(megabytes: int, target: float) -> list[Row]:
+        array = np.random.default_rng(0).random(megabytes * 10**6 // 8)
+        ours, theirs = (f"{name}, array of {megabytes} MB" for name in ("direct call", _BARE))
+        calls = {theirs: lambda: ray.get(bare.take.remote(array)), ours: lambda: sink.take(array)}
+        return rows(latencies(calls, rounds=rounds, calls_per_round=50 // megabytes, warm_up=5), theirs, {ours: target})
+
+    return [*measure(1, 1.5), *measure(10, 8.0)]
+
+
 def _starts(rounds: int) -> list[Row]:
     """Measure ``concoord.init()`` next to the start of as many bare actors."""
     actor: Any = ray.remote(num_cpus=0)(BareAsync)
@@ -287,6 +310,7 @@ def main() -> None:
                     f"(targets 25 and 150)"
                 )
                 found += remote_calls("bench", rounds)
+                found += _arrays(rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

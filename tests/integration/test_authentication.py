@@ -126,7 +126,7 @@ class Silent:
     def opened(self, connection: Connection) -> None:
         """See ``Handler``."""
 
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Any]) -> None:
         """See ``Handler``."""
 
     def closed(self, connection: Connection, error: Exception | None) -> None:

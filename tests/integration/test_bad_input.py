@@ -248,7 +248,7 @@ class Talker:
         connection.flush()
         self.said.set()
 
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Any]) -> None:
         """See ``Handler``."""
 
     def closed(self, connection: Connection, error: Exception | None) -> None:

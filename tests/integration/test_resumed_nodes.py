@@ -126,7 +126,7 @@ class Reader:
     def link_opened(self, member: Member) -> None:
         self._is_connected.set()
 
-    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+    def link_received(self, member: Member, payloads: list[Any]) -> None:
         for message in map(decode, payloads):
             if isinstance(message, Reply) and message.outcome == Outcome.PLAIN:
                 self._read.append(decode_plain(message.payload))

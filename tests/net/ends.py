@@ -65,7 +65,7 @@ class Recorder:
     def opened(self, connection: Connection) -> None:
         self.connections.append(connection)
 
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Any]) -> None:
         self.reads.append(payloads)
         if self.echo:
             for payload in payloads:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from concoord_ray.errors import FrameTooLarge, ProtocolViolation
@@ -44,7 +46,7 @@ def test_frames_that_a_handler_sends_to_another_connection_are_one_write(new_loo
         elsewhere = Bench(Recorder())
 
         class Forwarder(Recorder):
-            def received(self, connection: Connection, payloads: list[bytes]) -> None:
+            def received(self, connection: Connection, payloads: list[Any]) -> None:
                 for payload in payloads:
                     elsewhere.connection.send(payload)
 
@@ -281,7 +283,7 @@ class Faulty(Recorder):
         super().opened(connection)
         self._fail("opened")
 
-    def received(self, connection: Connection, payloads: list[bytes]) -> None:
+    def received(self, connection: Connection, payloads: list[Any]) -> None:
         super().received(connection, payloads)
         self._fail("received")
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import tracemalloc
+from collections import Counter
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from concoord_ray.errors import ProtocolViolation
-from concoord_ray.net.frames import FrameParser, cut, frame, frames, pack_length
+from concoord_ray.net.frames import Attached, FrameParser, Payload, cut, frame, frames, pack_length
 
 LIMIT = 1000
 
@@ -23,9 +24,9 @@ def test_empty_payloads_are_refused() -> None:
         frame(b"")
 
 
-def fed(parser: FrameParser, stream: bytes, reads: list[int]) -> list[bytes]:
+def fed(parser: FrameParser, stream: bytes, reads: list[int]) -> list[Payload]:
     """Feed a parser the stream in reads of these sizes, then the rest, and return the payloads."""
-    received: list[bytes] = []
+    received: list[Payload] = []
     turn = 0
     while stream:
         size = reads[turn % len(reads)]
@@ -55,7 +56,7 @@ def test_small_frames_may_arrive_between_the_pieces_of_large_ones(
     for place, each in zip(reversed(places), reversed(stream), strict=True):
         pieces.insert(place, each)
     received = fed(FrameParser(LIMIT), b"".join(pieces), reads)
-    assert sorted(received) == sorted(large + small)
+    assert Counter(received) == Counter(large + small)
     # Each kind in its own order, unless a payload of one is also one of the other.
     if not set(large) & set(small):
         assert [payload for payload in received if payload in set(large)] == large
@@ -150,3 +151,19 @@ def test_a_payload_that_is_too_large_for_a_frame_goes_in_pieces(size: int, monke
     monkeypatch.setattr("concoord_ray.net.frames.LARGEST_FRAME_BYTES", 10)
     payload = bytes(range(size))
     assert FrameParser().feed(frames(payload) + frames(b"next")) == [payload, b"next"]
+
+
+@given(
+    st.binary(min_size=1, max_size=99), st.binary(min_size=1, max_size=900), st.lists(st.integers(1, 50), min_size=1)
+)
+def test_an_attached_value_arrives_apart_from_its_head(head: bytes, value: bytes, reads: list[int]) -> None:
+    parts = list(cut(Attached(head, value), 70))
+    stream = b"".join([*parts[:2], frame(b"urgent"), *parts[2:], *cut(value, 70)])
+    assert fed(FrameParser(LIMIT), stream, reads) == [b"urgent", Attached(head, value), value]
+
+
+def test_a_head_counts_towards_the_limit_and_cannot_interrupt_a_payload() -> None:
+    with pytest.raises(ProtocolViolation):
+        FrameParser(LIMIT).feed(b"".join(cut(Attached(b"h", bytes(LIMIT)), 70)))
+    with pytest.raises(ProtocolViolation):
+        FrameParser(LIMIT).feed(b"".join([*list(cut(bytes(99), 70))[:2], *cut(Attached(b"h", b"v"), 70)]))

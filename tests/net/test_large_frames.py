@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from concoord_ray.net.connection import Connection
-from concoord_ray.net.frames import FrameParser, frame
+from concoord_ray.net.frames import Attached, FrameParser, Payload, frame
 from tests.net.ends import Bench, FakeTransport, Loop, Pair, Recorder, run, turn, until
 
 LARGE = bytes(range(256)) * 4096
@@ -55,6 +55,23 @@ def test_large_frames_are_sent_in_pieces_that_urgent_frames_overtake(new_loop: L
     run(new_loop, main())
 
 
+def test_an_urgent_frame_overtakes_an_attached_value(new_loop: Loop) -> None:
+    async def main() -> None:
+        connection, transport = over_thin_transport()
+        connection.send(Attached(b"head", LARGE))
+        end = connection.send_position()
+        await turn()
+        connection.send(b"urgent", urgent=True)
+        assert connection.left_bytes < end.position
+        for _ in range(20):
+            transport.take()
+        assert FrameParser().feed(b"".join(transport.writes)) == [b"urgent", Attached(b"head", LARGE)]
+        assert end.has_passed
+        assert connection.send_buffer_bytes == 0
+
+    run(new_loop, main())
+
+
 def test_urgent_frames_do_not_overtake_small_ones(new_loop: Loop) -> None:
     async def main() -> None:
         bench = Bench(Recorder())
@@ -96,7 +113,7 @@ def test_urgent_frames_do_not_make_a_send_position_pass(new_loop: Loop) -> None:
         await turn()
         connection.send(b"u" * 1000, urgent=True)
         position = connection.send_position()
-        parser, arrived = FrameParser(1 << 20), list[bytes]()
+        parser, arrived = FrameParser(1 << 20), list[Payload]()
         for _ in range(20):
             assert position.has_passed is (LARGE in arrived)
             if connection._outgoing:
@@ -116,7 +133,7 @@ def test_close_sends_all_pieces(new_loop: Loop) -> None:
         await turn()
         connection.send(b"urgent", urgent=True)
         connection.close()
-        assert sorted(FrameParser(1 << 20).feed(b"".join(transport.writes))) == sorted([LARGE, b"urgent"])
+        assert sorted(FrameParser(1 << 20).feed(b"".join(transport.writes)), key=len) == [b"urgent", LARGE]
         assert transport.calls == ["close"]
 
     run(new_loop, main())

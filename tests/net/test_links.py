@@ -39,7 +39,7 @@ class Owner:
         self.linked.append(member)
         self.told.append(("opened", member))
 
-    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+    def link_received(self, member: Member, payloads: list[Any]) -> None:
         """See ``LinksOwner``."""
 
     def link_has_room(self, then: Callable[[], None]) -> None:

@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 
 from concoord_ray.client.leader_client import LeaderClient
+from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
 from concoord_ray.protocol.commands import Entry, Outcome
 from concoord_ray.protocol.messages import Kept, Leading, Reply, Request, ServiceMessage
 from concoord_ray.roles.participant import PeerSender
 from concoord_ray.roles.replica import Replies
 from concoord_ray.roles.wire import decode
+from tests.support.payloads import joined
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
 SLOW, QUICK = Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)
@@ -46,8 +48,8 @@ class FakeLinks:
     def when_room(self, to: Member, callback: Callable[[], None]) -> None:
         self.wanted[to] = callback
 
-    def send(self, to: Member, payload: bytes, *, urgent: bool = False) -> bool:
-        self.sent.append((to, decode(payload)))
+    def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
+        self.sent.append((to, decode(joined(payload))))
         self.urgent.append(urgent)
         return True
 

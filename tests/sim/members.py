@@ -21,6 +21,7 @@ from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
@@ -43,6 +44,7 @@ from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process
 from tests.sim.storage_faults import read_image, write_image
+from tests.support.payloads import joined
 
 
 class WatchedNode(Participant):
@@ -52,9 +54,9 @@ class WatchedNode(Participant):
         self._trace(f"connected to {member}")
         super().link_opened(member)
 
-    def link_received(self, member: Member, payloads: list[bytes]) -> None:
+    def link_received(self, member: Member, payloads: list[Payload]) -> None:
         process = Process.current
-        what = "; ".join(map(process.tcp.describe, payloads))
+        what = "; ".join(process.tcp.describe(joined(each)) for each in payloads)
         process.host.trace.log(str(self.me), f"from {member}: {what}")
         super().link_received(member, payloads)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import get_args
 
 from concoord_ray.config import Config
+from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
@@ -25,6 +26,7 @@ from tests.sim.invariants import OnlySilentReplicasAreRemoved, Watch
 from tests.sim.network import Flavour, Network, Position
 from tests.sim.real_disk import RealDisk
 from tests.sim.scenario import Scenario
+from tests.support.payloads import joined
 
 #: Small, so that large values fill it.
 _WINDOW_BYTES = 1 << 20
@@ -44,8 +46,8 @@ class SimulatedPeerLinks:
     def send_position(self, to: Member, /) -> Position | None:
         return self._network.send_position(self._me, to)
 
-    def send(self, to: Member, payload: bytes, /, *, urgent: bool = False) -> bool:
-        self._network.send(self._me, self._find(to), payload, urgent=urgent)
+    def send(self, to: Member, payload: Payload, /, *, urgent: bool = False) -> bool:
+        self._network.send(self._me, self._find(to), joined(payload), urgent=urgent)
         return True
 
     def send_now(self, to: Member, payload: bytes, /) -> bool:
