@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import copy
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -55,7 +55,10 @@ _CANCELLED = CallCancelled(
     "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
     "before waiting remains in effect."
 )
-_TASK_ENDED = CallCancelled("The Ray task that made this call has ended; the call was cancelled.")
+_TASK_ENDED = CallCancelled(
+    "The call was cancelled, because the Ray task that made it has ended, and a task that has ended can hold no lock, "
+    "permit or unfinished item. Make the call in the task or actor that is to hold it."
+)
 _TIMED_OUT = CallTimeout("The call timed out; it was cancelled, and had no effect: a retry is safe.")
 _WAITS_NO_MORE = CallTimeout(
     "The call timed out; it is no longer waiting. What its method did before waiting remains in effect: "
@@ -258,18 +261,32 @@ class Calls(Host):
         self.applied.ended.append(session.id)
 
     def end_task(self, session: Session, task: str) -> None:
-        """End one Ray task of a live session, in the same order as ``end_session``."""
+        """End one Ray task of a live session: release what it holds, and cancel its calls that wait to hold something.
+
+        Its other calls go on waiting, as the calls of a Ray actor outlive the task that made them (Rule R5).
+        """
         session.ended_tasks[task] = None
         if len(session.ended_tasks) > _ENDED_TASKS:
             frozen = (group.frozen for group in self.state.frozen_with_holders)
             # Thawing a group releases what ended tasks held in it, so those tasks must be remembered until then.
             needed = {scope for each in frozen if each is not None for scope, _ in each.holdings}
+            # So must the tasks whose guarded calls have yet to run.
+            needed.update(waiter.owner.scope for waiter in session.parked.values() if not has_run(waiter))
             oldest = next((each for each in session.ended_tasks if Scope(session.id, each) not in needed), None)
             if oldest is not None:
                 del session.ended_tasks[oldest]
-        scope = Scope(session.id, task)
+        self._strip(session, Scope(session.id, task), session.parked.values())
+
+    def after_method(self, session: Session, seq: int, scope: Scope) -> None:
+        """Apply the end of a Ray task to one of its calls whose method has just run, if the task has ended before."""
+        if scope.task in session.ended_tasks:
+            self._strip(session, scope, [session.parked[seq]] if seq in session.parked else [])
+
+    def _strip(self, session: Session, scope: Scope, parked: Iterable[Waiter]) -> None:
+        """Leave an ended task no grant and no ``parked`` call that waits for one, in the order of ``end_session``."""
+        own = [waiter for waiter in parked if waiter.owner.scope == scope]
         self._tell_losing(session, [scope])
-        waiters = [waiter for waiter in session.parked.values() if waiter.owner.scope == scope]
+        waiters = [waiter for waiter in own if self.waits(waiter) and waiter.primitive._would_hold(waiter)]
         self.withdraw(waiters)
         for waiter in waiters:
             self.keep(session, waiter.seq, refuse(_TASK_ENDED))

@@ -321,10 +321,8 @@ class StateMachine:
                 calls.keep(session, entry.seq, answer)
             else:  # The command has ended its own session.
                 calls.reply_once(entry, answer)
-        if session.ended_tasks and type(command) is Call:  # A call that arrives after its task's end may hold nothing.
-            task = Owner(session.id, command.owner).scope.task
-            if task in session.ended_tasks:
-                calls.end_task(session, task)
+        if session.ended_tasks and type(command) is Call:
+            calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
         if state.objects.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
 
@@ -355,6 +353,8 @@ class StateMachine:
             answer = self._finish(session, waiter.seq, waiter.object_id, method, result)
             if answer is not None:
                 self.calls.keep(session, waiter.seq, answer)
+            if session.ended_tasks:
+                self.calls.after_method(session, waiter.seq, waiter.owner.scope)
             affected.update(dict.fromkeys(state.objects.may_be_ready(first)))
 
     def _wake(self, waiter: Waiter) -> CallContext:

@@ -343,6 +343,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return (self._queue,)
 
     @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return waiter.queue is not self._watchers
+
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Return False, or 0 if the call asked for a token."""
         return 0 if waiter.note.fenced else False
@@ -549,6 +553,10 @@ class DMultiLock(Primitive):
             raise RuntimeError(f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}")
 
     @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return True
+
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
         return 0 if waiter.note.fenced else False
 
@@ -688,6 +696,10 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return (self._queue,)
 
     @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return True
+
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Let the waiter take the lock again. Its call then returns False."""
         return self._lock._readmit(waiter, waiter.note._replace(result=False))
@@ -814,6 +826,10 @@ class RWLock(ShippedPrimitive):
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         return (self._queue,)
+
+    @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return True
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:

@@ -246,6 +246,10 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._getters, self._putters, self._joiners
 
     @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return self._holdings is not None and waiter.queue is self._getters
+
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Raise Empty or Full in the caller, and serve the puts behind the waiter, which may need less room."""
         self._serve()

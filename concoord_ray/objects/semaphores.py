@@ -298,6 +298,10 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return (self._queue,)
 
     @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return True
+
+    @override
     def _timed_out(self, waiter: Waiter) -> Any:
         """Serve the calls behind the waiter, which may want fewer permits."""
         self._serve()

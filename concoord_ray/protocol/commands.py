@@ -323,7 +323,7 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
 
 
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
-    """End a Ray task of the entry's own session: release what it held, and withdraw its waiting calls."""
+    """End a Ray task of the entry's own session: release what it held, and cancel its calls that wait to hold more."""
 
     task: str
 

@@ -199,6 +199,13 @@ class Primitive:
     def _gone(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its call was cancelled or its session ended."""
 
+    def _would_hold(self, waiter: Waiter) -> bool:
+        """Return whether a waiter waits for something that its owner then holds, such as a lock.
+
+        The end of a Ray task cancels such a call of the task. Its other calls go on waiting.
+        """
+        return False
+
     def _give_back(self, grant: Any) -> None:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 
@@ -209,7 +216,7 @@ class Primitive:
         """
 
     def _release_scope(self, scope: Scope) -> None:
-        """Release all grants of a scope that has ended. None of the scope's calls is still waiting."""
+        """Release all grants of a scope that has ended. None of the scope's calls still waits to hold something."""
 
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
