@@ -16,6 +16,7 @@ import functools
 import gc
 import importlib
 import inspect
+import io
 import itertools
 import logging
 import os
@@ -23,10 +24,11 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType, GeneratorType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import ref
 
 import ray
@@ -48,6 +50,12 @@ _serials = itertools.count(1)
 
 #: Timeout for reading the ref by which ``own_refs`` tests Ray. The number also serves as that ref's value.
 _TRIAL_S = 5.0
+#: Longest wait for another process to put a value into the object store.
+_STORE_WITHIN_S = 60.0
+#: What a stored value refers to is kept this long after its ref is gone, so that the last reader can keep it itself.
+_HANDOVER_S = 5.0
+#: Interval of checks whether a value has been stored, and whether the refs of stored values still exist.
+_POLL_S = 0.2
 
 
 def _find(module: str, path: str) -> Any:
@@ -329,6 +337,48 @@ class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
         return ReadyRef, self._parts
 
 
+class StoredValue(NamedTuple):
+    """The value of a ref from ``OwnRefs.new``, as Ray's object store has it."""
+
+    key: bytes
+    owner_address: bytes
+    metadata: bytes
+    data: bytes
+
+
+_Store = Callable[[StoredValue], "ray.ObjectRef[Any]"]
+
+
+def store_for_owner(value: StoredValue) -> None:
+    """Put a value into this node's object store for the process that made its ref.
+
+    That process cannot do it itself: Ray would record there that the value was freed, and tell that to its readers.
+
+    Without it: raise AttributeError. The value is then copied into every task that gets its ref.
+    """
+    worker: Any = ray._private.worker.global_worker
+    ref: ray.ObjectRef[Any] = ray.ObjectRef(value.key)
+    data = io.BytesIO(value.data)
+    worker.core_worker.put_file_like_object(value.metadata, len(value.data), data, ref, value.owner_address)
+
+
+class RefBell:
+    """An ObjectRef without a value, used as a signal. Ray takes back the CPU of a task that waits for a ref."""
+
+    def __init__(self, ref: ray.ObjectRef[Any], set_value: Callable[[], object]) -> None:
+        self._ref = ref
+        self._set_value = set_value
+
+    def wait(self, timeout_s: float | None) -> None:
+        """Block until ``ring`` is called, or the time is over."""
+        while not ray.wait([self._ref], timeout=timeout_s)[0] and timeout_s is None:
+            pass  # Without a timeout, Ray gives up after eleven days.
+
+    def ring(self) -> None:
+        """End the wait. Any thread may call this, and it does not block."""
+        self._set_value()
+
+
 class OwnRefs:
     """Create ObjectRefs that belong to no task: this process sets their values itself.
 
@@ -348,6 +398,11 @@ class OwnRefs:
         self._in_use: set[object] = set()
         #: The refs without a value. Dropping a ref uses the core too, so only ``resolve`` does that.
         self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
+        #: For each ref whose value is in the object store: the value's buffer, which keeps the store from evicting it,
+        #: and what the value refers to.
+        self._stored: dict[bytes, object] = {}
+        self._releaser: threading.Thread | None = None
+        self._core = worker.core_worker
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
@@ -359,6 +414,25 @@ class OwnRefs:
         until_s = time.monotonic() + _TRIAL_S
         while self._in_use and time.monotonic() < until_s:
             time.sleep(0.001)
+        self._stored.clear()
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[bool]:
+        """Make ``ray.shutdown`` wait for the block. The value is False if it has begun: then Ray must not be used."""
+        use = object()
+        try:
+            self._in_use.add(use)
+            yield not self._is_closed
+        finally:
+            self._in_use.discard(use)
+
+    def bell(self) -> RefBell:
+        """Return a new bell. This is safe in a worker, because the bell rings while a task waits for it."""
+        key = ray.ObjectRef.from_random().binary()
+        made: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
+        register = functools.partial(self._register, key, ray.ObjectRef.nil(), self._address)
+        register(b"")
+        return RefBell(made, functools.partial(register, self._answer(b"rung")))
 
     def ready(self, value: Any) -> ray.ObjectRef[Any]:
         """Return a ref with this value; a RayTaskError is raised where the ref is read."""
@@ -379,15 +453,57 @@ class OwnRefs:
         finally:
             self._in_use.discard(use)
 
-    def resolve(self, key: bytes, value: Any) -> None:
-        """Set the value of the ``new`` ref with this ``binary()``, once. No effect after ``ray.shutdown``."""
+    def resolve(self, key: bytes, value: Any, store: _Store | None = None, kept: object = None) -> None:
+        """Set the value of the ``new`` ref with this ``binary()``, once. No effect after ``ray.shutdown``.
+
+        With ``store`` the value goes into the object store, and ``kept`` lives as long as the ref. ``store`` starts a
+        task on this node that calls ``store_for_owner``. Only one thread may pass it, and that thread waits for the
+        task. The value must contain no ObjectRef: Ray would then never forget this ref.
+        """
         try:
             self._in_use.add(key)
+            answer = None if self._is_closed or store is None else self._store(key, value, store, kept)
             if not self._is_closed:
-                self._register(key, ray.ObjectRef.nil(), self._address, self._answer(value))
+                self._register(key, ray.ObjectRef.nil(), self._address, answer or self._answer(value))
                 del self._unresolved[key]
         finally:
             self._in_use.discard(key)
+
+    def _store(self, key: bytes, value: Any, store: _Store, kept: object) -> bytes | None:
+        """Have a value put into the object store. Return the answer that sends readers there, None if it has failed."""
+        found, buffer = self._context.serialize(value), None
+        stored = StoredValue(key, self._address, found.metadata, value if type(value) is bytes else found.to_bytes())
+        try:
+            storing, until_s = store(stored), time.monotonic() + _STORE_WITHIN_S
+            while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
+                pass
+            ray.get(storing, timeout=0)
+            buffer = self._core.get_if_local([self._unresolved[key]])[0].data
+        except (ray.exceptions.RayError, AttributeError) as error:
+            logger.info("a result is not put into the object store: %r", error)
+        self._stored[key] = buffer, kept
+        if self._releaser is None:
+            self._releaser = threading.Thread(target=self._release_stored, name="concoord-refs", daemon=True)
+            self._releaser.start()
+        if buffer is None:
+            return None
+        answer = self._make_answer(object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()])
+        answer.object.metadata = b"%d" % _find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
+        return bytes(answer.SerializeToString())
+
+    def _release_stored(self) -> None:
+        """Release each stored value once its ref is gone. Ray reports that only for refs of tasks, so this polls."""
+        lingering: deque[tuple[float, object]] = deque()
+        while not self._is_closed:
+            time.sleep(_POLL_S)
+            while lingering and time.monotonic() > lingering[0][0] + _HANDOVER_S:
+                lingering.popleft()
+            with self.in_use() as is_open:
+                for key in tuple(self._stored) if is_open else ():
+                    try:
+                        self._core.get_owner_address(ray.ObjectRef(key))
+                    except ValueError:  # Ray has forgotten the ref.
+                        lingering.append((time.monotonic(), self._stored.pop(key, None)))
 
     def _answer(self, value: Any) -> bytes:
         found, answer = self._context.serialize(value), self._make_answer()
@@ -399,7 +515,8 @@ class OwnRefs:
 def own_refs() -> OwnRefs | None:
     """Return a tested source of ObjectRefs that this process resolves itself; None if this Ray does not support it.
 
-    Without it: every ref comes from the gateway, and takes twice as long.
+    Without it: every ref comes from the gateway, and takes twice as long. A ref that nobody has read does not keep the
+    unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
     """
     try:
         refs = OwnRefs()
@@ -500,6 +617,7 @@ class WorkerTasks:
         self.is_actor = False
         self._attempt: _Attempt | None = None
         self._lock = threading.RLock()
+        self._pid = os.getpid()
 
     def forked(self) -> None:
         """Replace the lock in a forked child: another thread may have held it."""
@@ -533,6 +651,18 @@ class WorkerTasks:
             return not in_loop
         is_other = attempt.code is not None and bottom.f_code is not attempt.code
         return not is_other or _is_rays_own(bottom) or _yields(bottom)
+
+    def new_bell(self) -> RefBell | None:
+        """Return a bell for the calling thread, or None if that thread cannot give a CPU back.
+
+        As with ``ray.get``, only the thread that runs the task's function can.
+        """
+        is_in_task = self._pid == os.getpid() and bottom_of_task(sys._getframe())[0] and self.of_caller()
+        return self._own_refs.bell() if is_in_task and self._own_refs is not None else None
+
+    @functools.cached_property
+    def _own_refs(self) -> OwnRefs | None:
+        return own_refs()
 
     def _of_main_thread(self) -> str:
         key = (str(ray.get_runtime_context().get_task_id()), task_attempt())

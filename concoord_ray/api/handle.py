@@ -406,8 +406,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
 _names: dict[str, str] = {}
 
 
-def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
-    """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive."""
+def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[Any]:
+    """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive.
+
+    A result that was read from an ObjectRef comes with a ``token``, which keeps the object alive until the handle does.
+    """
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
     if ensemble not in _names and ray.is_initialized():
@@ -416,7 +419,7 @@ def received(ensemble: str, info: ObjectInfo) -> Handle[Any]:
     name = _names.get(ensemble, "")
     if info.name is not None:
         return Handle(name, ensemble, info)
-    lifeline = Lifeline(info.object_id, True)
+    lifeline = Lifeline(info.object_id, token)
     known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         lifeline.hold(known[0], at_once=True)

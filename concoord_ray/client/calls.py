@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 import pickle
@@ -21,7 +22,7 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import decode_exception, error_text
-from concoord_ray.pickling.values import decode
+from concoord_ray.pickling.values import decode, mentions_objects
 from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
@@ -45,6 +46,9 @@ from concoord_ray.runtime.introspection import text_of
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 #: Interval of checks whether a full window has room.
 _POLL_S = 0.002
+#: A Ray task gives its CPU back once it has waited this long. Ray may then start a worker process for another task,
+#: which is not worth it for a shorter wait.
+KEEP_CPU_S = 0.01
 
 
 class CallState(Enum):
@@ -66,6 +70,52 @@ class CallState(Enum):
 
 #: The states as globals, because every call reads them and an attribute of an enum is slow to look up.
 NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = CallState
+
+
+class Sleeper:
+    """Blocks one thread while it waits for the ensemble. Every blocking wait of a caller goes through this class.
+
+    A Ray task that has waited for ``KEEP_CPU_S`` gives its CPU back, as it does in ``ray.get``. Otherwise two tasks
+    that wait for an item could keep the task that puts it from ever starting.
+    """
+
+    __slots__ = ("_asleep", "_bell", "_keep_cpu_s")
+
+    def __init__(self, *, has_waited: bool = False) -> None:
+        """``has_waited`` says that the thread has waited for ``KEEP_CPU_S`` already, in another way."""
+        self._asleep = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
+        self._asleep.acquire()
+        self._keep_cpu_s = 0.0 if has_waited else KEEP_CPU_S
+        self._bell: Bell | None = None
+
+    def wake(self, _: object = None) -> None:
+        """End the present or the next ``sleep``. Any thread may call this, once."""
+        self._asleep.release()  # Before the bell is read; ``sleep`` sets the bell first.
+        bell = self._bell
+        if bell is not None:
+            bell.ring()
+
+    def sleep(self, timeout_s: float = -1) -> bool:
+        """Block until ``wake`` is called, or return False after ``timeout_s``; -1 means no limit. Can be repeated."""
+        if ray_tasks is None or ray_tasks.is_actor:
+            return self._asleep.acquire(timeout=timeout_s)
+        first_s = self._keep_cpu_s if timeout_s < 0 else min(self._keep_cpu_s, timeout_s)
+        if self._asleep.acquire(timeout=first_s):
+            return True
+        self._keep_cpu_s -= first_s
+        if first_s == timeout_s:
+            return False
+        rest_s = -1 if timeout_s < 0 else timeout_s - first_s
+        bell = ray_tasks.new_bell()
+        if bell is None:
+            return self._asleep.acquire(timeout=rest_s)
+        try:
+            self._bell = bell
+            if self._asleep.locked():
+                bell.wait(None if rest_s < 0 else rest_s)
+        finally:
+            self._bell = None
+        return self._asleep.acquire(blocking=False)
 
 
 class PendingCall:
@@ -119,10 +169,9 @@ class PendingCall:
 
     def wait(self, timeout_s: float = -1) -> bool:
         """Block until the call has ended, or return False on timeout. Only one thread may wait at a time."""
-        pending = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
-        pending.acquire()
-        self.on_end = lambda _: pending.release()  # Set before ``ending`` is read; ``end`` sets that first.
-        return self.ending is not None or pending.acquire(timeout=timeout_s)
+        sleeper = Sleeper(has_waited=self.may_be_sent)
+        self.on_end = sleeper.wake  # Set before ``ending`` is read; ``end`` sets that first.
+        return self.ending is not None or sleeper.sleep(timeout_s)
 
     def awaitable(self) -> asyncio.Future[None]:
         """Return a future of the running loop that is done when the call has ended. Call it before the call starts."""
@@ -209,23 +258,50 @@ def portable(ending: Ending) -> Result:
     return Result(ending.outcome, ending.payload, b"" if ending.outcome is PLAIN else pickle.dumps(make_handle))
 
 
-def for_reader(result: Result) -> Any:
-    """Return the value for an ``ObjectRef``, or raise its error. Either is decoded only where the ref is read."""
+def has_handles(ending: Ending) -> bool:
+    """Return whether a result or an exception may contain replicated objects, without decoding it."""
+    return isinstance(ending, Reply) and ending.outcome is not PLAIN and mentions_objects(ending.payload)
+
+
+def handles_in(reply: Reply) -> list[Any]:
+    """Return a new handle for each unnamed object in a result or an exception. This runs users' code."""
+    found: list[Any] = []
+
+    def make(ensemble: str, info: ObjectInfo) -> Any:
+        handle = make_handle(ensemble, info)
+        if info.name is None:
+            found.append(handle)
+        return handle
+
+    if reply.outcome == Outcome.VALUE:
+        with contextlib.suppress(ConcoordError):  # It cannot be decoded here, which ``ray.get`` reports.
+            value_of(reply.payload, make)
+    else:
+        error_of(reply.outcome, reply.payload, make)
+    return found
+
+
+def for_reader(result: Result, token: object = None) -> Any:
+    """Return the value for an ``ObjectRef``, or raise its error. Either is decoded only where the ref is read.
+
+    ``token`` keeps the unnamed objects in the result alive (see ``cluster.lifelines``).
+    """
     if result.outcome is PLAIN:
         return decode_plain(result.payload)
     if result.outcome == Outcome.VALUE:
-        return Encoded(result)
-    raise EncodedError(result)
+        return Encoded(result, token)
+    raise EncodedError(result, token)
 
 
 class Encoded:
     """A result that is decoded when it is unpickled, since the gateway does not have its classes."""
 
-    def __init__(self, result: Result) -> None:
+    def __init__(self, result: Result, token: object = None) -> None:
         self._result = result
+        self._token = token
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _decoded, (self._result,)
+        return _decoded, (self._result, self._token)
 
 
 class EncodedError(Encoded, Exception):
@@ -236,8 +312,10 @@ class EncodedError(Encoded, Exception):
         return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
 
 
-def _decoded(result: Result) -> Any:
+def _decoded(result: Result, token: object) -> Any:
     handles = pickle.loads(result.make_handle)
+    if token is not None:
+        handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
         return value_of(result.payload, handles)
     return error_of(result.outcome, result.payload, handles)
@@ -283,11 +361,14 @@ class Window:
 
     def wait(self, call: PendingCall) -> None:
         """Block until there is room. Raises Overloaded if that takes too long, and at once on an event loop."""
+        if not self.is_full or call.flags & GIVES_BACK:
+            return
         until_s = min(time.monotonic() + self._config.quorum_timeout_s, call.deadline_s or math.inf)
-        while self.is_full and not call.flags & GIVES_BACK:
+        sleeper = Sleeper()
+        while self.is_full:
             if self._is_for_parking or asyncio._get_running_loop() is not None or time.monotonic() > until_s:
                 raise self._refusal()
-            time.sleep(_POLL_S)
+            sleeper.sleep(_POLL_S)
 
     async def turn(self) -> None:
         """Wait until there is room. The coroutines of one loop proceed in order of arrival; only the first polls."""
@@ -355,6 +436,16 @@ _serials = itertools.count(1)
 _tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
 
 
+class Bell(Protocol):
+    """A signal for which a Ray task can wait without occupying its CPU."""
+
+    def wait(self, timeout_s: float | None) -> None:
+        """Block until the bell has rung, or the time is over."""
+
+    def ring(self) -> None:
+        """End the wait. Any thread may call this, and it does not block."""
+
+
 class RayTasks(Protocol):
     """The Ray tasks that this process runs, not counting the methods of an actor."""
 
@@ -366,6 +457,9 @@ class RayTasks(Protocol):
 
     def is_running(self, name: str) -> bool:
         """Return whether this task runs. Any thread may call it."""
+
+    def new_bell(self) -> Bell | None:
+        """Return a bell for the calling thread, or None if that thread cannot give a CPU back."""
 
 
 ray_tasks: RayTasks | None = None

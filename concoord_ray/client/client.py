@@ -28,7 +28,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.caller import NO_RESULT, Caller
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Window
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Sleeper, Window
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
@@ -289,7 +289,7 @@ class Client:
 
     def wait_until_open(self, timeout_s: float) -> None:
         """Wait until the ensemble has opened a session for this process. Raises QuorumLost or Overloaded if not."""
-        until_s, caller = time.monotonic() + timeout_s, self.caller
+        until_s, caller, sleeper = time.monotonic() + timeout_s, self.caller, Sleeper()
         while caller.session_id is None:
             self.check_open()
             if time.monotonic() >= until_s:
@@ -301,7 +301,7 @@ class Client:
                     f"nothing was sent. {caller.requests.absence() if caller.requests.leader is None else slow}"
                 )
             self.on_loop(caller.open_session)
-            time.sleep(_POLL_S if caller.refusal is None else _SUPERVISE_INTERVAL_S)
+            sleeper.sleep(_POLL_S if caller.refusal is None else _SUPERVISE_INTERVAL_S)
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:

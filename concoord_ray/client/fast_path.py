@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 
 from concoord_ray.client.caller import Caller
-from concoord_ray.client.calls import PARKS, PendingCall
+from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.net.blocking import BlockingConnection
@@ -56,22 +56,29 @@ class FastConnection(BlockingConnection):
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
         # From now on the kernel times the reads. Python's own timeout would cost another system call for each.
         self._sock.settimeout(None)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(PATIENCE_S * 1e6)))
+        read_s = PATIENCE_S if is_resident() else KEEP_CPU_S  # A Ray task that blocks here still occupies its CPU.
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
 
-    def exchange(self, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+    def exchange(self, entry: Entry, *, readonly: bool, may_park: bool = False) -> Reply | Busy | None:
         """Send an entry and return its reply; ``Busy`` if the replica did not take it, None if the reply is late.
+
+        The reply is late after ``PATIENCE_S``. In a Ray task, that of a call that ``may_park`` is late after
+        ``KEEP_CPU_S``.
 
         Raises OSError if the connection fails, or the replica does not lead: it may have taken the entry before it lost
         its leadership.
         """
-        self._late_at_s = time.monotonic() + _LATE_S
+        began_s = time.monotonic()
+        self._late_at_s = began_s + _LATE_S
         request = encode(Read(entry) if readonly else Request(entry))
         self._sock.sendall(pack_length(len(request)) + request)
         while True:
             try:
                 payloads = self._read()
             except BlockingIOError:  # The kernel's timeout.
-                return None
+                if may_park or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
+                    return None
+                continue
             for payload in payloads:
                 message = decode(payload)
                 if type(message) is Burst:
@@ -139,12 +146,13 @@ class FastPath:
         if entry is None or len(entry.command) > _MAX_BYTES:
             return True
         call.may_be_sent = not call.readonly
+        may_park = call.flags & PARKS != 0
         try:
-            reply = connection.exchange(entry, readonly=call.readonly)
+            reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park)
         except (OSError, ConcoordError, ValueError):  # The connection failed. The loop sends the call again.
             return False
         if reply is None:
-            return call.flags & PARKS != 0
+            return may_park
         if not isinstance(reply, Reply):
             call.may_be_sent = False
             return False

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from concoord_ray.client.calls import PendingCall, for_reader, portable
+from concoord_ray.client.calls import PendingCall, for_reader, has_handles, portable
 from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
@@ -69,7 +69,11 @@ class _Mailbox:
     wanted_at_s: float
     client: Member | None = None
     result: Result | None = None
+    #: An ObjectRef that keeps the unnamed objects in the result alive.
+    token: object = None
     is_ready: asyncio.Event = field(default_factory=asyncio.Event)
+    #: Set when the mailbox is discarded. It exists only while a ``post`` waits for that.
+    is_discarded: asyncio.Event | None = None
 
 
 class GatewayRole(LeaderClient):
@@ -105,7 +109,18 @@ class GatewayRole(LeaderClient):
             self._collecting -= 1
         if mailbox.result is None:
             raise OutcomeUnknown(_ORPHANED)
-        return for_reader(mailbox.result)
+        return for_reader(mailbox.result, mailbox.token)
+
+    async def post(self, key: str, result: Result, token: object) -> None:
+        """Deliver a result that comes with a token. Ray counts a token only if it travels in a Ray call, such as this.
+
+        Returns only when the ref has resolved, so that Ray repeats this call too if the gateway dies before.
+        """
+        mailbox = self._mailbox(key)
+        mailbox.result, mailbox.token = result, token
+        mailbox.is_discarded = mailbox.is_discarded or asyncio.Event()
+        mailbox.is_ready.set()
+        await mailbox.is_discarded.wait()
 
     async def leave(self) -> None:
         """Have the clients end their calls, since the ensemble is being shut down, and resolve all refs.
@@ -194,6 +209,8 @@ class GatewayRole(LeaderClient):
         mailbox = self._mailboxes.pop(key, None)
         if mailbox is not None:
             mailbox.is_ready.set()
+            if mailbox.is_discarded is not None:
+                mailbox.is_discarded.set()
 
     def _discard_orphans(self, now_s: float) -> None:
         """Give up the mailboxes of clients that are gone.
@@ -232,6 +249,8 @@ class GatewayClient:
         self.member: Member | None = None
         #: The calls whose refs have not resolved, by key.
         self.calls: dict[str, PendingCall] = {}
+        #: The keys among them whose results go to the gateway by a Ray call, and not over the connection.
+        self._sent_by_ray: set[str] = set()
         #: The keys whose results are still to be posted, and the keys that the gateway has not been told of.
         self._to_post: deque[str] = deque()
         self._to_announce: list[str] = []
@@ -272,14 +291,26 @@ class GatewayClient:
         if self.member is not None and started is not None:
             self._node.send(self.member, WatchProcess(session, os.getpid(), started))
 
-    def add(self, key: str, call: PendingCall) -> None:
-        """Post the result of a call, when it has one, to the task with this key."""
+    def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
+        """Post the result of a call, when it has one, to the task with this key.
+
+        If the result contains handles, ``send_by_ray`` is called instead. It must lead to ``GatewayRole.post``.
+        """
+
+        def ended(call: PendingCall) -> None:
+            if send_by_ray is not None and call.ending is not None and has_handles(call.ending):
+                self._sent_by_ray.add(key)
+                send_by_ray()
+            else:
+                self._to_post.append(key)
+                self._send_posts()
+
         self.calls[key] = call
         self._to_announce.append(key)
         if call.ending is None:
-            call.on_end = lambda _: self._post(key)
+            call.on_end = ended
         else:
-            self._post(key)
+            ended(call)
 
     def tick(self, now_s: float, *, is_busy: bool) -> None:
         """Tell the gateway which refs are new and which have resolved.
@@ -292,6 +323,7 @@ class GatewayClient:
             self._idle_at_s = self.member = None
             self.dial()
         resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
+        self._sent_by_ray.difference_update(resolved)
         for key in resolved:
             if self.calls.pop(key, None) is None:  # Its ``add`` is still on its way to the loop.
                 self.resolved.append(key)
@@ -302,10 +334,6 @@ class GatewayClient:
             for at in range(0, max(len(pending), len(resolved), 1), step):
                 self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
 
-    def _post(self, key: str) -> None:
-        self._to_post.append(key)
-        self._send_posts()
-
     def _send_posts(self) -> None:
         """Post results while the connection has room: many large ones do not fit at once."""
         while self._to_post and self.member is not None:
@@ -314,7 +342,7 @@ class GatewayClient:
                 return
             key = self._to_post.popleft()
             call = self.calls.get(key)
-            if call is not None and call.ending is not None:
+            if call is not None and call.ending is not None and key not in self._sent_by_ray:
                 try:
                     self._node.send(self.member, Post(key, portable(call.ending)))
                 except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.

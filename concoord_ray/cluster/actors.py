@@ -36,9 +36,17 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.ray_private import MonitorMode, draining_nodes, is_gcs_in_memory, monitor_mode
+from concoord_ray.ray_private import (
+    MonitorMode,
+    StoredValue,
+    draining_nodes,
+    is_gcs_in_memory,
+    monitor_mode,
+    store_for_owner,
+)
 from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.participant import exit_broken
+from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
@@ -464,6 +472,17 @@ class GatewayActor(RoleActor):
         """
         gateway = await self._gateway()
         return await gateway.collect(str(self._context.get_task_id()))
+
+    async def post(self, key: str, result: Result, tokens: list[object]) -> None:
+        """Deliver a result to the ``collect`` task with this id.
+
+        The token is in a list, or Ray would pass its value.
+        """
+        await (await self._gateway()).post(key, result, tokens[0])
+
+    async def store(self, value: StoredValue) -> None:
+        """Put the value of a driver's own ref into this node's object store."""
+        store_for_owner(value)
 
     async def _retire(self) -> None:
         await (await self._gateway()).has_retired.wait()

@@ -73,6 +73,8 @@ class Attachment:
         if inherited is not None:
             self.client.learn(inherited)
         self.client.start()
+        #: The methods, by name, that have returned a large result or handles to a driver's ``.remote()`` call.
+        self.needs_gateway: set[str] = set()
         #: The gateway that this process last used, and its actor handle.
         self._gateway: tuple[Member | None, Any] = None, None
         if inherited is None and not is_worker():  # A worker may be idle again before a gateway has started.
@@ -102,6 +104,7 @@ class Attachment:
         """
         client, link = self.client, self.client.caller.gateway
         began_s = ask_at_s = time.monotonic()
+        sleeper = calls.Sleeper()
         while (member := link.member) is None and not (client.is_on_loop or client.is_closed):
             now_s = time.monotonic()
             if now_s > began_s + _GATEWAY_TIMEOUT_S:
@@ -114,7 +117,7 @@ class Attachment:
                 ask_at_s = now_s + _ASK_AGAIN_S
                 client.on_loop(link.use)
                 self._start_gateway()
-            time.sleep(_POLL_S)
+            sleeper.sleep(_POLL_S)
         if client.is_closed:  # It may have left the gateway before it knew of this call.
             raise client.caller.closed_error(may_have_run=True)
         if member is None or member != self._gateway[0]:

@@ -138,6 +138,15 @@ class Lifeline:
         self._sent_token, self._is_permanent, self._received_token = token, token is None, None
 
 
+def token_for(handles: list[Any]) -> Any:
+    """Return a token that keeps these handles, and so their objects, alive. Returns None if there are no handles.
+
+    The token goes into the value of a call's ObjectRef. So the objects live as long as that ref, whether or not anybody
+    has read it, and then until each reader keeps them itself.
+    """
+    return new_token(handles.clear) if handles else None
+
+
 def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...]) -> PendingCall:
     """Tell the ensemble whether this process keeps these objects. The returned call ends when that is confirmed."""
     call = PendingCall(Keep(OWN, what, handle_refs), flags=GIVES_BACK)

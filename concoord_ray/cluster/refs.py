@@ -3,11 +3,19 @@
 A ref comes from the gateway (``client.gateway``), and Ray tells this process how it ended: resolved, cancelled or
 dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: a call that
 is answered before ``.remote()`` returns, and a driver's call of a method that cannot park.
+
+A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
+*simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
+ordinary result of an actor: Ray puts it into the object store if it is large, and counts the token that keeps its
+unnamed objects alive (``lifelines.token_for``). A driver has to choose before it knows the result. If it chose wrongly,
+it has the gateway put the value into the object store for it, holds the handles itself while the ref exists, and takes
+later refs of that method from the gateway.
 """
 
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
@@ -15,15 +23,28 @@ from typing import Any, cast
 import msgspec
 import ray
 
-from concoord_ray.client.calls import GIVES_BACK, PARKS, EncodedError, PendingCall, for_reader, portable
+from concoord_ray.client.calls import (
+    GIVES_BACK,
+    PARKS,
+    EncodedError,
+    PendingCall,
+    for_reader,
+    handles_in,
+    has_handles,
+    portable,
+)
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment
+from concoord_ray.cluster.lifelines import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.ray_private import OwnRefs, is_worker, on_end
+
+logger = logging.getLogger(__name__)
 
 #: Calls that ``ray.cancel``, or the loss of their last ref, must be able to undo.
 _TAKES = int(MethodFlag.TAKES)
@@ -33,8 +54,8 @@ _WAIT_FOR_REPLY_S = 0.003
 #: An acquire waits longer, since its caller can do little without the grant. After a wait this long, the detour through
 #: the gateway adds only a tenth.
 _WAIT_FOR_GRANT_S = 0.02
-#: A result of this size is given to Ray off the client's loop, since Ray copies it several times.
-_LARGE_BYTES = 1 << 20
+#: A result of this size belongs into the object store. It is Ray's own default for the results of tasks.
+_LARGE_BYTES = 100 << 10
 
 #: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
 _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
@@ -53,6 +74,7 @@ def start_for_ref(
     client = attachment.client
     window = client.windows[call.flags & PARKS]
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
+    needs_gateway = _method_of(call) in attachment.needs_gateway
 
     def finished() -> None:
         window.leave(call)
@@ -65,9 +87,9 @@ def start_for_ref(
         window.enter(call)
         if arguments:
             _begin_with_values(client, call, arguments, handles)
-        elif not (call.flags & _CANCELLABLE or is_worker()) and attachment.own_refs is not None:
-            return _by_driver(client, attachment.own_refs, call, finished)
-        elif client.run_briefly(call, wait_s) and attachment.own_refs is not None:
+        elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and attachment.own_refs is not None:
+            return _by_driver(attachment, attachment.own_refs, call, finished)
+        elif client.run_briefly(call, wait_s) and _is_simple(call) and attachment.own_refs is not None:
             ref = attachment.own_refs.ready(_value_of(call))
             finished()
             call.is_taken = True
@@ -80,25 +102,56 @@ def start_for_ref(
         raise
 
 
+def _is_simple(call: PendingCall) -> bool:
+    """Return whether the result of a call that has ended may be copied freely: it is small, and has no handles."""
+    reply = call.ending
+    return not isinstance(reply, Reply) or (len(reply.payload) < _LARGE_BYTES and not has_handles(reply))
+
+
+def _handles_of(call: PendingCall) -> list[Any]:
+    """Return handles for the unnamed objects in the result of a call that has ended."""
+    reply = call.ending
+    return handles_in(reply) if isinstance(reply, Reply) and has_handles(reply) else []
+
+
 def _value_of(call: PendingCall) -> Any:
     """Return the result or the error of a call that has ended, as the value of a ref."""
     assert call.ending is not None
     try:
         return for_reader(portable(call.ending))
     except EncodedError as error:
-        return ray.exceptions.RayTaskError(cast("Call", call.command).method, str(error), error.with_traceback(None))
+        return ray.exceptions.RayTaskError(_method_of(call), str(error), error.with_traceback(None))
+
+
+def _method_of(call: PendingCall) -> str:
+    return cast("Call", call.command).method
 
 
 def _by_driver(
-    client: Client, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
+    attachment: Attachment, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
+    client = attachment.client
     ref = own_refs.new()
     key = ref.binary()
 
-    def ended(call: PendingCall) -> None:
+    def store() -> None:
+        try:
+            gateway = attachment.gateway()
+        except Exception as error:  # Any error of Ray too. The ref must resolve all the same.
+            logger.info("a result of %s is not put into the object store: %s", _method_of(call), error)
+            gateway = None
+        with own_refs.in_use() as is_open:
+            if is_open:
+                own_refs.resolve(key, _value_of(call), gateway and gateway.store.remote, _handles_of(call))
         finished()
-        reply = call.ending
-        if type(reply) is Reply and reply.outcome is PLAIN and len(reply.payload) < _LARGE_BYTES:
+
+    def ended(call: PendingCall) -> None:
+        if not _is_simple(call):
+            attachment.needs_gateway.add(_method_of(call))
+            client.off_loop(store)
+            return
+        finished()
+        if type(call.ending) is Reply and call.ending.outcome is PLAIN:
             own_refs.resolve(key, _value_of(call))
         else:  # Ray's pickler may take locks.
             client.off_loop(lambda: own_refs.resolve(key, _value_of(call)))
@@ -109,9 +162,17 @@ def _by_driver(
 
 
 def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    client, caller = attachment.client, attachment.client.caller
-    ref: ray.ObjectRef[Any] = attachment.gateway().collect.remote()
+    client, caller, own_refs = attachment.client, attachment.client.caller, attachment.own_refs
+    gateway = attachment.gateway()
+    ref: ray.ObjectRef[Any] = gateway.collect.remote()
     key = ref.task_id().hex()
+
+    def post() -> None:
+        assert own_refs is not None
+        assert call.ending is not None
+        with own_refs.in_use() as is_open:
+            if is_open:
+                gateway.post.remote(key, portable(call.ending), [token_for(_handles_of(call))])
 
     def resolved(error: BaseException | None) -> None:
         if _is_unseen(error) and not call.flags & GIVES_BACK:
@@ -121,7 +182,7 @@ def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[]
         caller.gateway.resolved.append(key)
         finished()
 
-    client.on_loop(caller.gateway.add, key, call)
+    client.on_loop(caller.gateway.add, key, call, None if own_refs is None else partial(client.off_loop, post))
     on_end(ref, resolved, partial(client.on_loop, caller.drop, call) if call.flags & _TAKES else None)
     return ref
 
@@ -146,7 +207,9 @@ def _begin_with_values(
             cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
             client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))
         else:
-            call.command = msgspec.structs.replace(cast("Call", call.command), values=values)
+            command = call.command = msgspec.structs.replace(cast("Call", call.command), values=values)
+            if IN_TASK in command.owner:  # The task may have ended while there was no session to report that to.
+                client.caller.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
             client.on_loop(client.caller.begin, call)
         futures.clear()
 

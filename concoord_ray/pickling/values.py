@@ -304,6 +304,11 @@ def _handle_of(ensemble: str, info: Any) -> Any:
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 
+def mentions_objects(data: bytes) -> bool:
+    """Return whether an encoded result may contain replicated objects. False is certain; True is only likely."""
+    return b"handle_of" in data  # The tag of ``_handle_of``.
+
+
 _sentinels: dict[str, object] = {}
 _sentinel_names: dict[object, str] = {}
 

@@ -64,8 +64,8 @@ def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     seen: list[int] = []
     exchange = FastConnection.exchange
 
-    def counted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
-        reply = exchange(path, entry, readonly=readonly)
+    def counted(path: FastConnection, entry: Entry, **how: bool) -> Reply | Busy | None:
+        reply = exchange(path, entry, **how)
         seen.append(entry.seq)
         return reply
 
@@ -282,10 +282,10 @@ def interrupt(monkeypatch: pytest.MonkeyPatch, *, is_sent: bool) -> None:
     """Interrupt the next exchange, as Ctrl-C does: before it, or when its reply has come."""
     exchange = FastConnection.exchange
 
-    def interrupted(path: FastConnection, entry: Entry, *, readonly: bool) -> Reply | Busy | None:
+    def interrupted(path: FastConnection, entry: Entry, **how: bool) -> Reply | Busy | None:
         monkeypatch.setattr(FastConnection, "exchange", exchange)
         if is_sent:
-            exchange(path, entry, readonly=readonly)
+            exchange(path, entry, **how)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(FastConnection, "exchange", interrupted)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,7 +16,8 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import PLAIN, MethodFlag, encode_plain
+from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_plain
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
 from tests.client.test_caller import Process, acquire
@@ -120,3 +122,26 @@ def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(
     process.look()
     assert (GATEWAY, RefUpdate([], ["a"])) in process.taken()
     assert posts_to_new_gateway() == []
+
+
+def test_a_result_with_handles_is_sent_once_by_ray_and_never_over_the_connection(sent: Sent) -> None:
+    """Over the connection it would lack its token, and might reach a new gateway first."""
+    process, call, by_ray = Process(sent), PendingCall(acquire("1"), flags=MethodFlag.PARKS), Mock()
+    process.caller.gateway.add("a", call, by_ray)
+    call.end(Reply(1, 1, Outcome.VALUE, b"handle_of"))
+    process.caller.disconnected(GATEWAY)
+    process.caller.receive(GATEWAY, [Serving()])
+    assert not any(isinstance(message, Post) for _, message in process.taken())
+    by_ray.assert_called_once()
+
+
+def test_a_post_by_ray_lasts_until_its_ref_has_resolved() -> None:
+    async def main() -> None:
+        one = gateway(CLIENT)
+        posting = asyncio.create_task(one.post("a", FIVE, "token"))
+        assert await one.collect("a") == 5
+        assert not posting.done()
+        one.receive(CLIENT, [RefUpdate([], ["a"])])
+        await posting
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))

@@ -1,22 +1,28 @@
-"""A Ray task's holdings end with the task, not with the worker that ran it, and no sooner."""
+"""A Ray task's holdings end with the task, not with the worker that ran it, and no sooner.
+
+A task that waits gives its CPU back.
+"""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import ray
+from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import Handle
 from concoord_ray.classic.proxy import Proxy
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.client.calls import current_owner
+from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.owners import IN_TASK
 from tests.integration.conftest import INIT_TIMEOUT_S
@@ -194,3 +200,36 @@ def test_the_pending_acquire_of_an_ended_task_does_not_keep_the_lock(name: str) 
     ray.get(leave.remote(lock), timeout=WAIT_S)
     lock.release(token=token)
     assert lock.acquire(timeout=WAIT_S) is True
+
+
+def test_a_task_gives_its_cpu_back_in_every_way_to_wait(name: str) -> None:
+    """The task has all CPUs of the cluster, and each of its waits ends only when another task has run."""
+
+    def wake(step: Callable[..., Any], *handles: Any) -> Any:
+        return ray.remote(step).remote(*handles)
+
+    @ray.remote(num_cpus=ray.cluster_resources()["CPU"])
+    def wait(queue: Any, first: Any, second: Any, values: Any) -> list[Any]:
+        client = attachment_to(name).client
+        until(lambda: queue.empty() and client._fast_path.connection())
+        wake(lambda queue: queue.put("item"), queue)
+        seen = [queue.get(timeout=WAIT_S)]
+        wake(lambda lock: lock.force_release(), first)
+        with first.holding(timeout=WAIT_S):
+            seen.append("with")
+        wake(lambda lock: lock.force_release(), second)
+        with concoord.MultiLock([first, second]):
+            seen.append("both")
+        changes = values.watch(timeout=WAIT_S)
+        wake(lambda values: values.__setitem__("key", 1), values)
+        seen.append(next(changes).key)
+        with patch.object(client.windows[0], "_config", replace(client.boot.config, max_calls_per_process=1)):
+            values.__setitem__.remote("late", wake(lambda: 2))
+            seen.append(ray.get(values.__getitem__.remote("late")))  # It waits for room in the window.
+        return seen
+
+    first, second = lock_in(name), lock_in(name)
+    assert first.acquire()
+    assert second.acquire()
+    queue, values = concoord.Queue.options(ensemble=name).remote(), concoord.Map.options(ensemble=name).remote()
+    assert ray.get(wait.remote(queue, first, second, values), timeout=2 * WAIT_S) == ["item", "with", "both", "key", 2]

@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,8 @@ __all__ = [
     "Cluster",
     "autoscaling_head",
     "fail_calls",
+    "is_actor_dead",
+    "is_in_object_store",
     "keep_gcs_on_disk",
     "launcher_config",
     "launcher_schema",
@@ -51,6 +54,18 @@ def fail_calls(percent: int) -> None:
     """
     failure = {"num_failures": -1, "req_failure_prob": percent, "resp_failure_prob": percent}
     os.environ.update({"RAY_testing_rpc_failure": json.dumps({"CoreWorkerService.grpc_client.PushTask": failure})})
+
+
+def is_actor_dead(actor: Any) -> Callable[[], bool]:
+    """Return a function that tells whether an actor is dead, and that does not keep the actor alive."""
+    actor_id = actor._actor_id.hex()
+    return lambda: bool(ray._private.state.actors(actor_id)["State"] == "DEAD")
+
+
+def is_in_object_store(ref: ray.ObjectRef[Any]) -> bool:
+    """Return whether the value of a ref is in this node's object store, and not in this process's own memory."""
+    worker: Any = ray._private.worker.global_worker
+    return bool(worker.core_worker.object_exists(ref) and not worker.core_worker.object_exists(ref, True))
 
 
 def keep_gcs_on_disk(directory: str) -> None:
