@@ -47,11 +47,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     runtime_env: dict[str, Any] = {}
 
     # Disks.
-    #: The directory for the data of acceptors and replicas, on the disk of each node; empty for none.
+    #: The directory for the data of acceptors and replicas, on the disk of each node. If it is empty, the data are
+    #: not synced, and last only as long as the node runs (``disk.scratch``).
     storage: str = ""
     #: Least growth of the log before a replica writes the next snapshot to its disk.
     snapshot_log_bytes: int = 4 << 20
     #: Longest pause of a member after a disk failure, before it tries again.
+    #: Without storage it is also the interval at which a member checks that its files are still there.
     disk_retry_s: float = 5.0
 
     # Logs.

@@ -37,7 +37,7 @@ class Faults:
         return self._kill(next(each for each in self.wait_ready().replicas if each.is_leader))
 
     def kill_acceptor(self) -> MemberStatus:
-        """Kill an acceptor's process, and return its last status once it is dead. A view change replaces it."""
+        """Kill an acceptor's process, and return its last status once it is dead. Ray restarts it with its votes."""
         return self._kill(self.wait_ready().acceptors[0])
 
     def expire_session(self, session: int | None = None) -> None:
@@ -56,7 +56,7 @@ class Faults:
     def _kill(self, member: MemberStatus) -> MemberStatus:
         def is_dead(status: EnsembleStatus) -> bool:
             members = (*status.replicas, *status.acceptors)
-            return not any(each.alive and each.incarnation == member.incarnation for each in members)
+            return not any(each.alive and (each.node_id, each.pid) == (member.node_id, member.pid) for each in members)
 
         name = attachment_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
         ray.kill(actors.find_actor(name), no_restart=False)

@@ -142,7 +142,7 @@ def init(
     Here and in all other functions, the ensemble's name defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
 
     A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
-    the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, in memory.
+    the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, no storage.
 
     ``acceptors`` store the log, and any minority of them may die; ``replicas`` execute calls, and all but one may die.
     ``registries`` keep the members' addresses. A process that is silent for ``session_ttl_s`` loses its locks and other

@@ -249,8 +249,8 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
     storage = config.storage
     if options.writetodisk and config_of(storage=options.writetodisk).storage != storage:
         raise ConfigurationError(
-            f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'in memory'}, as its first "
-            f"terminal has decided. Omit -w."
+            f"{name} runs already, and keeps its data {f'in {storage}' if storage else 'only while its nodes run'}, "
+            f"as its first terminal has decided. Omit -w."
         )
 
 

@@ -102,7 +102,7 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--storage",
         metavar="DIRECTORY",
         help="keep everything on the disks of the nodes, in this directory of each, and start again from what is "
-        "there; by default everything is in memory",
+        "there; by default the data last only as long as the nodes run",
     )
     parser.add_argument(
         "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
@@ -624,7 +624,7 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--storage",
         metavar="DIRECTORY",
         help="keep everything on the disks of the nodes, in this directory of each; by default where the old ensemble "
-        "kept it, and in memory if nothing of that runs any more",
+        "kept it, and without storage if nothing of that runs any more",
     )
     parser.add_argument(
         "--force", action="store_true", help="go back to the state of --source although the ensemble is healthy"

@@ -16,8 +16,11 @@ import functools
 import gc
 import logging
 import os
+import shutil
+import threading
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
 
 import msgspec
@@ -302,6 +305,24 @@ def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
     return GatewayRole
 
 
+def _prepare_scratch(boot: Boot, node_id: str) -> str:
+    """Return the node's directory for data without ``storage=``; empty if this member needs none.
+
+    A replica also begins to delete what ended nodes have left on its machine.
+    """
+    if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
+        return ""
+    from concoord_ray.disk.scratch import scratch_of, sweep  # noqa: PLC0415  # It would slow every first call.
+
+    ask: Any = ray.nodes  # It has no types.
+    nodes = {node["NodeID"]: node for node in ask()}
+    session = Path(nodes[node_id]["RayletSocketName"]).parents[1]  # The socket is SESSION/sockets/raylet.
+    if boot.role is Role.REPLICA:
+        dead = {other for other, node in nodes.items() if not node["Alive"]}
+        threading.Thread(target=sweep, args=(session, dead), name="concoord-sweep", daemon=True).start()
+    return str(scratch_of(session, node_id))
+
+
 class RoleActor:
     """The Ray actor around one role.
 
@@ -330,13 +351,14 @@ class RoleActor:
                 context.get_node_id(),
                 os.getpid(),
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
+                await asyncio.to_thread(_prepare_scratch, decoded, context.get_node_id()),
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
         EventRecorder(Plan.of(decoded)).start()
         self._has_started = asyncio.Event()
         self._fault = ""
-        self._boot = decoded
+        self._boot, self._host = decoded, host
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
         if not await self._start(decoded, host):
@@ -407,6 +429,13 @@ class RoleActor:
             _KILLED_WITHIN_S, exit_broken, participant.me, RuntimeError("it has left, and was not killed")
         )
         await self._role.stop()
+
+    async def leave_for_good(self, *, is_shutdown: bool) -> None:
+        """Stop, and delete this member's data in the node's Ray directory; at a shutdown, those of the whole run."""
+        await self.stop()
+        if self._host.scratch:  # Errors are expected: members that share a node delete the same files at once.
+            own = self._boot.data_directory(self._host.scratch)
+            await asyncio.to_thread(shutil.rmtree, own.parent if is_shutdown else own, ignore_errors=True)
 
     async def retire_data(self) -> None:
         """Set aside this node's data of former members of this role, so that no restart finds them."""
@@ -593,7 +622,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     """
     members = layout.members(plan.config)
     if former := [actor for member, actor in running.items() if member not in members]:
-        wait([actor.stop.remote() for actor in former], CLOSE_TIMEOUT_S)
+        wait([actor.leave_for_good.remote(is_shutdown=False) for actor in former], CLOSE_TIMEOUT_S)
         if plan.config.storage:
             answering = describe(plan, list(running)).reports
             for member, actor in running.items():  # One at a time, since they may share a disk.
@@ -602,6 +631,13 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     for member, actor in running.items():
         if member not in kept:
             ray.kill(actor, no_restart=True)
+
+
+def delete_scratch(plan: Plan) -> None:
+    """Have the members of a run without ``storage=`` stop and delete their data, as far as they answer at once."""
+    members = [] if plan.config.storage else sorted(running_members(plan))
+    found = [find_actor(plan.actor_name(role, index)) for role, index in members if role is not Role.REGISTRY]
+    wait([actor.leave_for_good.remote(is_shutdown=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
 
 def wait(refs: list[Any], timeout_s: float) -> list[Any]:

@@ -156,6 +156,7 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     records.mark_ending(plan)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
+    actors.delete_scratch(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
     for actor_name in sorted(actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
         if actor_name not in names:

@@ -392,7 +392,7 @@ def _retire(seen: Observed) -> NewLayout | None:
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
     saved = sum(seen.replicas[index].durable_slot >= view.first_slot for index in answering)
-    if seen.config.storage and saved < min(COPIES, len(view.replicas)):
+    if saved < min(COPIES, len(view.replicas)):
         return None
     if all(seen.serves(Role.REPLICA, index) for index in answering):
         for index, node in seen.layout.nodes.items():
@@ -414,7 +414,7 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
         return request
     if wanted is not None and layout.resized_slot is not None:
         standings = [(each.view, each.durable_slot) for index, each in seen.replicas.items() if index in view.replicas]
-        if is_reached(wanted, layout.resized_slot, standings, config):
+        if is_reached(wanted, layout.resized_slot, standings):
             done = replace(layout.sized(wanted, config), resized_slot=None)
             return NewLayout(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
     return None
@@ -475,6 +475,10 @@ def warnings_of(seen: Observed) -> Iterator[str]:
             yield f"members {index} have to leave node {layout.nodes[index]:.8}."
         elif absent := [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]:
             yield f"not at full strength without {', '.join(absent)}."
+    for report in seen.reports.values():
+        if report.data_fault:
+            member = f"{report.member.role} {report.member.index}"
+            yield f"{member} has its data only in memory, and loses them with its process: {report.data_fault}."
     best = layout
     while move := _best_move(seen, best):
         best = best.at({move[0]: move[1].id})

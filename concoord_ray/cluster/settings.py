@@ -118,7 +118,7 @@ def _directory(storage: Any) -> str:
     if storage in (None, ""):
         return ""
     if not isinstance(storage, (str, Path)):
-        raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or '' to keep all in memory.")
+        raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or '' for none.")
     storage = str(storage)
     if "://" in storage:
         raise ConfigurationError(f"storage={storage!r}: give a directory on the disk of every node, not an address.")
@@ -139,7 +139,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
             f"it as it is. resize() changes its size; backup() and recover(source=...) keep its state under other "
-            f"settings; concoord.shutdown({name!r}) stops it, and loses what it has only in memory."
+            f"settings; concoord.shutdown({name!r}) stops it, and without storage= deletes its objects."
         )
 
 

@@ -29,7 +29,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol, TypeVar
@@ -122,10 +122,11 @@ def _could_be_new(directory: Path) -> bool:
     return os.access(above, os.R_OK | os.W_OK) and not os.path.ismount(directory)
 
 
-def replace_file(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
+def replace_file(path: Path, pieces: Iterable[bytes | memoryview], *, is_synced: bool = True) -> None:
     """Write a file that is there as a whole or not at all. A crash may leave a partial ``path.*.tmp``.
 
-    Several processes and threads may do so at once: the last one wins.
+    Several processes and threads may do so at once: the last one wins. Unless it ``is_synced``, the file survives
+    the death of the process, but not a power failure.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.{secrets.token_hex(4)}.tmp")
     try:
@@ -133,9 +134,11 @@ def replace_file(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
             for piece in pieces:
                 file.write(piece)
             file.flush()
-            sync(file.fileno())
+            if is_synced:
+                sync(file.fileno())
         temporary.replace(path)
-        sync_directory(path.parent)
+        if is_synced:
+            sync_directory(path.parent)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
@@ -167,7 +170,7 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         """Lock the directory. Raise ``StorageBusy`` if another process, or another object of this one, has it."""
-        path = directory / LOCK_NAME
+        self._path = path = directory / LOCK_NAME
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             self._claim(path)
@@ -186,10 +189,18 @@ class DirectoryLock:
                 f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
                 "End that process, or give this one a directory of its own."
             ) from error
-        if not (path.exists() and os.path.samestat(os.fstat(self._descriptor), path.stat())):
+        if not self.is_in_place():
             raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
-        os.ftruncate(self._descriptor, 0)
-        os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+        with suppress(OSError):  # The pid is only for the message above, and the disk may be full.
+            os.ftruncate(self._descriptor, 0)
+            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+
+    def is_in_place(self) -> bool:
+        """Return whether the locked file still has its path. Otherwise another process can lock the directory."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), self._path.stat())
+        except OSError:
+            return False
 
     def release(self) -> None:
         """Unlock the directory."""
@@ -231,9 +242,9 @@ def directories_of(directory: Path) -> list[DataDirectory]:
     return [DataDirectory(1, directory), *sorted(more)]
 
 
-def locked_by_others(directory: Path, mine: Path) -> list[Path]:
+def locked_by_others(mine: Path) -> list[Path]:
     """Return the member's directories that other processes have locked. This process has locked ``mine``."""
-    return [path for _, path in directories_of(directory) if path != mine and is_locked(path)]
+    return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
 
 
 def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
@@ -287,8 +298,8 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(FileHeader).decode
 
 
-def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> None:
-    """Write a snapshot of an ensemble at a slot, durably, in place of any file of that name.
+def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, is_synced: bool = True) -> None:
+    """Write a snapshot of an ensemble at a slot, in place of any file of that name.
 
     Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
     """
@@ -298,7 +309,7 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
     preamble = _PREAMBLE.pack(MAGIC, FILE_FORMAT, len(encoded))
     checksum = _digest((preamble, encoded), _CHECKSUM_BYTES)
     with machine_faults(path):
-        replace_file(path, _blocks((preamble, checksum, encoded, *pieces)))
+        replace_file(path, _blocks((preamble, checksum, encoded, *pieces)), is_synced=is_synced)
 
 
 def checked_target(path: str | Path) -> Path:
@@ -351,6 +362,11 @@ def newest_first(directory: Path) -> list[Path]:
     """Return the snapshots in a replica's directory, sound or not, with seeds."""
     found = (path for path in directory.iterdir() if _NAME.fullmatch(path.name))
     return sorted(found, key=slot_of, reverse=True)
+
+
+def snapshot_path(directory: Path, slot: int) -> Path:
+    """Return the path of the snapshot at a slot."""
+    return directory / f"snapshot-{slot:020}"
 
 
 def slot_of(path: Path) -> int:
@@ -423,7 +439,7 @@ class SnapshotFiles:
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
         """Write the snapshot at ``slot``, durably, and delete the oldest beyond ``keep``. Raises ``StorageFailed``."""
-        path = self._directory / f"snapshot-{slot:020}"
+        path = snapshot_path(self._directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         with machine_faults(self._directory):
             for old in self._newest_first()[self._keep :]:
@@ -438,8 +454,15 @@ class SnapshotFiles:
         """Rename the seed to an ordinary snapshot, since the ensemble has begun. Raises ``StorageFailed``."""
         with machine_faults(self._directory):
             for path in filter(is_seed, self._newest_first()):
-                path.rename(path.with_name(f"snapshot-{slot_of(path):020}"))
+                path.rename(snapshot_path(self._directory, slot_of(path)))
                 sync_directory(self._directory)
+
+    def begin(self) -> tuple[int, bytes] | None:
+        """Record that the first view is decided, and return the ``newest`` snapshot."""
+        self.adopt_seed()
+        with machine_faults(self._directory):
+            (self._directory / HAS_BEGUN).touch()
+        return self.newest()
 
     def newest(self) -> tuple[int, bytes] | None:
         """Return slot and content of the newest sound snapshot, None if there is none.

@@ -8,9 +8,11 @@ Consensus:
 - P1. A ballot is (round, replica index, incarnation), and a replica draws a new random incarnation at each start. So a
   replica that forgot which rounds it used can never issue an old ballot with other values.
 - P2. An acceptor never takes back a promise, and answers only after the promise or vote in its answer is stored. After
-  a failed write it stops: a second fsync may succeed although the data are lost.
+  a failed write it stops, because a second fsync may succeed although the data are lost. Without ``storage=`` it may
+  instead erase its data and go on from memory; if its process then dies, Rule P3 applies.
 - P3. An acceptor that lost its data comes back with a new incarnation, and votes only in views that name it, because
-  Paxos relies on what the members of a majority remember.
+  Paxos relies on what the members of a majority remember. Data that were not synced count as lost once their node has
+  ended, even if the files are still there.
 - P4. For each slot a new leader proposes the value of the highest ballot that a majority reports in phase 1, because
   that value may be chosen already (P2c of *Paxos Made Simple*, Lamport, 2001). In one ballot a slot gets one value.
 
@@ -38,7 +40,7 @@ Elections:
 
 Truncation:
 
-- P13. A slot is dropped only when every replica of the view has applied it and, with storage, two replicas (or all, if
+- P13. A slot is dropped only when every replica of the view has applied it and two replicas (or all, if
   there are fewer) have its effects on disk. A replica that is away for long first leaves by a view change, to which a
   majority of acceptors has to agree.
 - P14. While the log is full the leader refuses new commands (``Busy``), until the replicas that need the log have

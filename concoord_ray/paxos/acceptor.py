@@ -19,7 +19,7 @@ Deviations from the paper:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from concoord_ray.paxos.messages import (
@@ -108,6 +108,15 @@ class Acceptor:
                 self._accept(self._epochs[record.epoch], record.pvalue)
             else:
                 self._truncate(record)
+
+    def records(self) -> Iterator[Record]:
+        """Yield the fewest records from which ``restore`` rebuilds the present state."""
+        yield Truncated(self.truncated_below, self._first_epoch)
+        for epoch, state in self._epochs.items():
+            yield Joined(state.view)
+            for pvalue in state.accepted.values():
+                yield Accepted(epoch, pvalue)
+            yield Promised(epoch, state.promised)  # Last, because replaying an acceptance sets the promise too.
 
     def receive(self, source: Member, message: AcceptorRequest) -> None:
         """Handle one message from a replica."""

@@ -210,9 +210,9 @@ class LogRepair:
 _STALLED_ELECTIONS = 10
 #: A replica has caught up if it is no more than this many heartbeats behind the leader.
 _CAUGHT_UP_HEARTBEATS = 3
-#: The value of ``keep_from`` if no slot of the log is needed.
+#: A slot that the log never reaches.
 NEVER = 1 << 62
-#: With storage, how many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
+#: How many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
 COPIES = 2
 #: A log of this many bytes is truncated even if that drops only a few slots.
 _TRUNCATE_LOG_BYTES = 4 << 20
@@ -220,9 +220,6 @@ _TRUNCATE_LOG_BYTES = 4 << 20
 
 class Truncation:
     """Tracks the progress of the other replicas, and decides which slots may be dropped from the log (Rule P13).
-
-    Without storage, a follower keeps a snapshot in memory if the state is small. The slots after that snapshot are kept
-    until the log reaches half of its limit (``is_long``).
 
     Silence is counted in unanswered heartbeats, not in time: a leader that has just begun, or was paused, has asked
     nobody yet. A replica whose address is not known from the registries gets no heartbeats but may be alive, so it is
@@ -236,8 +233,6 @@ class Truncation:
         self.applied_slot = 0
         #: This replica has the effects of every slot below this one on disk.
         self.durable_slot = 0
-        #: Without storage: this replica needs the log from this slot on to bring others up to date.
-        self.keep_from = NEVER
         #: The slot that the executor cannot pass. After a rollback it may be below ``applied_slot``.
         self.stopped_slot = NEVER
         #: Whether to drop slots as soon as that is safe, so that hardly any is ever replayed.
@@ -262,7 +257,7 @@ class Truncation:
 
     def own_progress(self, epoch: int) -> Progress:
         """Return this replica's own progress report."""
-        return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot, self.keep_from)
+        return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot)
 
     def progressed(self, replica: Member, progress: Progress, now_s: float) -> None:
         """Record another replica's progress report."""
@@ -346,11 +341,7 @@ class Truncation:
         for member, progress in self.progress.items():
             if member.index in view.replicas or not is_long(log_bytes, self._config):
                 applied.append(progress.applied_slot)
-        if self._config.storage:
-            applied.append(self.durable_below(view))
-        elif not is_long(log_bytes, self._config):
-            applied.extend(progress.keep_from for progress in self.progress.values())
-        return min(applied)
+        return min(*applied, self.durable_below(view))
 
     def durable_below(self, view: View) -> int:
         """Return the slot below which two replicas of the view have everything on disk.

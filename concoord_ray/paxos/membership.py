@@ -37,7 +37,7 @@ class Size(NamedTuple):
     replicas: int
 
 
-def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | None, int]], config: Config) -> bool:
+def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | None, int]]) -> bool:
     """Return whether the resize to ``size``, requested by the command in ``resized_slot``, is complete.
 
     Once it is complete, the surplus members can be stopped. ``standings`` has the view and the durable slot of each
@@ -45,8 +45,8 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader that
     died may have proposed another size in it, and its stop-sign may still be adopted.
 
-    With storage, enough disks must hold everything before that view, because a replica that restarts from an older
-    snapshot would need the acceptors of an older view.
+    Enough disks must hold everything before that view, because a replica that restarts from an older snapshot would
+    need the acceptors of an older view.
     """
     views = {view for view, _ in standings}
     view = next(iter(views), None)
@@ -57,7 +57,7 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     if any(position_of(acceptor.index) >= size.acceptors for acceptor in view.acceptors):
         return False
     saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
-    return not config.storage or saved >= min(COPIES, size.replicas)
+    return saved >= min(COPIES, size.replicas)
 
 
 class ViewPlanner:

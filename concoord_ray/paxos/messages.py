@@ -267,14 +267,12 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
 class Progress(_Message, frozen=True, array_like=True, tag=11):
     """Replica to leader, in answer to a heartbeat: how far I have come in ``epoch``.
 
-    Slots below ``applied_slot`` are applied, and those below ``durable_slot`` are in a snapshot on disk. Without
-    storage, the replica needs the log from ``keep_from`` on (``log.Truncation``).
+    Slots below ``applied_slot`` are applied, and those below ``durable_slot`` are in a snapshot on disk.
     """
 
     epoch: int
     applied_slot: int
     durable_slot: int
-    keep_from: int = 1 << 62
 
 
 class Behind(_Message, frozen=True, array_like=True, tag=12):

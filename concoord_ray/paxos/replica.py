@@ -68,8 +68,8 @@ class EpochSync:
     of that epoch. Two things wait until the other replicas have followed:
 
     - **The first proposal** (Rule P9).
-    - **The next view change**, which may remove members that a lagging replica still needs. With storage, disks must
-      also hold what happened before the epoch, because a replica that restarts from an older snapshot is behind.
+    - **The next view change**, which may remove members that a lagging replica still needs. Disks must also hold what
+      happened before the epoch, because a replica that restarts from an older snapshot is behind.
 
     A new leader does not know yet who is there, so it first hears from every connected replica. Nobody is waited for
     forever: a replica that is silent or takes too long gets what it misses from the leader later.
@@ -136,7 +136,7 @@ class EpochSync:
         is_patient = now_s - self._began_at_s < _PATIENCE_ELECTIONS * self._config.election_timeout_s
         if is_patient and any(progress.epoch < view.epoch for progress in self._truncation.progress.values()):
             return False
-        return not self._config.storage or self._truncation.durable_below(view) >= view.first_slot
+        return self._truncation.durable_below(view) >= view.first_slot
 
     def _awaited(self, view: View) -> set[Member]:
         """Return the connected replicas to wait for.

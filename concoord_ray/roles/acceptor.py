@@ -1,5 +1,8 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
+With ``storage=`` its records are synced to a database, in groups (``GroupCommit``). Otherwise they are appended to an
+unsynced ``Journal``, which takes one system call on the event loop.
+
 An acceptor connects only to the registries; replicas connect to it.
 """
 
@@ -21,6 +24,7 @@ from typing_extensions import override
 
 from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
+from concoord_ray.disk.scratch import Journal
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
@@ -31,35 +35,38 @@ from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)
 
+#: The journal is written anew after about so many truncations of the log: each time, the remaining votes are copied.
+_TRUNCATIONS_PER_REWRITE = 4
+
 
 class AcceptorRole(ParticipantOwner):
     """One acceptor of one ensemble."""
 
     def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
-        self._durable = _open_storage(boot) if boot.config.storage else None
-        #: Whether a restart would find the ensemble by these data. With storage, nothing is answered before that.
-        self._has_manifest = self._durable is None or self._durable.has_manifest
-        incarnation = None if self._durable is None else self._durable.incarnation
-        self.participant = Participant(boot, host, discovery, self, incarnation=incarnation)
+        self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
+        #: With storage, nothing is answered until a restart of the ensemble would find it by these data.
+        self._lacks_manifest = isinstance(self._data, DurableStorage) and not self._data.has_manifest
+        self.participant = Participant(
+            boot, host, discovery, self, tick_interval_s=boot.config.disk_retry_s, incarnation=self._data.incarnation
+        )
         self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
-        #: None without ``storage=``. Then an acceptor that restarts is a new one (Rule P3).
-        self._storage: GroupCommit | None = None
+        self._commits: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Listen at once, and vote in views that name this incarnation. An error releases the data for a retry."""
         loop = asyncio.get_running_loop()
         try:
-            if self._durable is not None:
-                self._core.restore(self._durable.load())
-                self._storage = GroupCommit(self._durable.append, loop, self.broken)
+            self._core.restore(self._data.load())
+            if isinstance(self._data, DurableStorage):
+                self._commits = GroupCommit(self._data.append, loop, self.broken)
             await self.participant.start()
         except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
             await self._let_go()
             raise
-        if self._core.view is None or not self._has_manifest:
+        if self._core.view is None or self._lacks_manifest:
             self._joining = self.participant.fail_stop.watch(loop.create_task(self._join()))
 
     async def stop(self) -> None:
@@ -69,33 +76,31 @@ class AcceptorRole(ParticipantOwner):
 
     def measure(self) -> Meter:
         """Return this member's metrics."""
-        return Meter() if self._storage is None else self._storage.meter
+        return Meter() if self._commits is None else self._commits.meter
 
     async def _let_go(self) -> None:
-        if self._storage is not None:
-            await self._storage.close()
-        if self._durable is not None:
-            self._durable.close()
+        if self._commits is not None:
+            await self._commits.close()
+        self._data.close()
 
     async def _join(self) -> None:
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
-        if self._storage is not None and not self._has_manifest:
-            self._storage.submit(
+        if self._commits is not None and self._lacks_manifest:
+            self._commits.submit(
                 [manifest_of(self.participant.boot, view)], lambda: None
             )  # Durable before all that follows.
-            self._has_manifest = True
+            self._lacks_manifest = False
         if self._core.view is not None or self._core.join(view):
             self._perform()
         else:
             logger.info("%s starts without data: it votes once a view change has added it", self.participant.me)
         self.participant.tell_registries()
-        if self._durable is not None:
-            await begin_again_if_free(self.participant, self._durable.directory, lambda: self._core.view is not None)
+        await begin_again_if_free(self.participant, self._data.directory, lambda: self._core.view is not None)
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        if not self._has_manifest:
+        if self._lacks_manifest:
             return  # A restart might not find such a vote. The sender tries again, and it takes only moments.
         for message in messages:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
@@ -105,12 +110,14 @@ class AcceptorRole(ParticipantOwner):
         self._perform()
 
     def _perform(self) -> None:
-        """Send the core's messages after its records are durable."""
+        """Send the core's messages after its records are written (Rule P2)."""
         outputs = self._core.outputs.take()
-        if self._storage is None:
+        if type(self._data) is Journal:
+            if outputs.persist:
+                self._data.append(outputs.persist, self._core.records)
             self._send(outputs.send)
-        elif outputs.persist or outputs.send:
-            self._storage.submit(outputs.persist, partial(self._send, outputs.send))
+        elif self._commits is not None and (outputs.persist or outputs.send):
+            self._commits.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
             logger.debug("%s: %s", self.participant.me, "; ".join(map(_summary, outputs.persist)))
 
@@ -131,7 +138,8 @@ class AcceptorRole(ParticipantOwner):
 
     @override
     def tick(self, now_s: float) -> None:
-        pass
+        if isinstance(self._data, Journal):
+            self._data.repair(self._core.records)
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -140,7 +148,8 @@ class AcceptorRole(ParticipantOwner):
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
-        return msgspec.structs.replace(report, view=self._core.view, dropped_below=self._core.truncated_below)
+        core, fault = self._core, self._data.fault if isinstance(self._data, Journal) else ""
+        return msgspec.structs.replace(report, view=core.view, dropped_below=core.truncated_below, data_fault=fault)
 
 
 class _Submission(msgspec.Struct, frozen=True):
@@ -279,6 +288,12 @@ def manifest_of(boot: Boot, view: View) -> Manifest:
     """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
     config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
     return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced, python)
+
+
+def _open_journal(boot: Boot, host: HostInfo) -> Journal:
+    least_bytes = _TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes
+    opened = partial(Journal, incarnation=secrets.randbits(63), least_bytes=least_bytes)
+    return open_furthest(boot.data_directory(host.scratch), opened)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:

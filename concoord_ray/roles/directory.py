@@ -43,11 +43,15 @@ class Boot(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<boot of {self.role} {self.index} in {self.name!r} ({self.ensemble})>"  # Without the secret.
 
-    def data_directory(self) -> Path:
-        """Return the directory for this member's data on its node's disk."""
+    def data_directory(self, scratch: str = "") -> Path:
+        """Return the directory for this member's data: in ``storage``, or else in its node's ``scratch`` directory."""
         from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
 
-        return directory_of(self.config.storage, self.name, self.ensemble) / f"{self.role}-{self.index}"
+        if self.config.storage:
+            return directory_of(self.config.storage, self.name, self.ensemble) / f"{self.role}-{self.index}"
+        if not scratch:
+            raise ValueError(f"{self!r} has no directory for its data: give storage=, or HostInfo.scratch.")
+        return Path(scratch, f"{self.name}-{self.run_id}", f"{self.role}-{self.index}")
 
 
 class HostInfo(msgspec.Struct, frozen=True):
@@ -58,6 +62,8 @@ class HostInfo(msgspec.Struct, frozen=True):
     pid: int
     #: Whether Ray has started this actor before.
     is_restarted: bool = False
+    #: The node's directory for the data of members without ``storage=`` (``disk.scratch``).
+    scratch: str = ""
 
 
 def gateway_index(node_id: str) -> int:
@@ -92,7 +98,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     applied_slot: int = 0
     #: Replicas: the user code that has been executing for longer than a moment, as "object.method"; else empty.
     executing: str = ""
-    #: Replicas with storage: the effects of every slot below this one are on disk.
+    #: Replicas: the effects of every slot below this one are on disk.
     durable_slot: int = 0
     #: Replicas: the fault at which their executor waits; else empty.
     stopped: str = ""
@@ -105,6 +111,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     memory_warning: str = ""
     #: Acceptors: they have dropped their votes for the slots below this one.
     dropped_below: int = 0
+    #: Members without ``storage=``: why their data are only in memory at the moment; else empty.
+    data_fault: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -109,7 +109,7 @@ async def begin_again_if_free(participant: Participant, mine: Path, has_begun: C
     """
     from concoord_ray.disk.files import is_locked, locked_by_others  # noqa: PLC0415  # Clients need no disk.
 
-    busy = await asyncio.to_thread(locked_by_others, participant.boot.data_directory(), mine)
+    busy = await asyncio.to_thread(locked_by_others, mine)
     while busy and not has_begun():
         await asyncio.sleep(_LOOK_EVERY_S)
         free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]

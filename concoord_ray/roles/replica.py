@@ -21,7 +21,8 @@ from typing import Any, get_args
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.disk.files import HAS_BEGUN, SnapshotFiles, machine_faults, open_furthest
+from concoord_ray.disk.files import SnapshotFiles, open_furthest
+from concoord_ray.disk.scratch import ScratchSnapshots
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
@@ -55,6 +56,8 @@ logger = logging.getLogger(__name__)
 TICK_INTERVAL_S = 0.02
 #: The resolution of the event loop's timers.
 _LEAST_WAIT_S = 0.001
+#: Without ``storage=``, the average rate at which a replica writes snapshots that are not due.
+_OPTIONAL_BYTES_PER_S = 8 << 10
 _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
@@ -87,26 +90,21 @@ class ReplicaRole(ParticipantOwner):
         #: The directory names another process at this index. Peers do not connect to this one, so it stays passive.
         self._is_displaced = False
         self._view: View | None = None
-        self._snapshot_store: SnapshotStore | None = None
         self._seed: bytes | None = None
         self._has_view = False
         #: Requests for a snapshot that has every slot below the given one.
         self._snapshot_requests: list[tuple[int, asyncio.Future[ChunkedBytes]]] = []
+        self._snapshot_store = SnapshotStore(boot, host, self.participant.fail_stop)
 
     async def start(self) -> None:
-        """Listen at once; take part once the view is known. Raises ``StorageError`` if the directory is unusable."""
-        if self._config.storage:
-            self._snapshot_store = await asyncio.to_thread(
-                SnapshotStore, self.participant.boot, self.participant.fail_stop
-            )
+        """Listen at once; take part once the view is known. An error releases the data for a retry."""
         try:
             self._supervisor = Supervisor(self.participant.boot, self._executed, self.participant.fail_stop)
             await self.participant.start()
         except BaseException:  # Otherwise the next attempt, in this process too, would find its data in use.
             if self._supervisor is not None:
                 self._supervisor.close()
-            if self._snapshot_store is not None:
-                await self._snapshot_store.close()
+            await self._snapshot_store.close()
             raise
         self._starting = self.participant.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
 
@@ -115,8 +113,7 @@ class ReplicaRole(ParticipantOwner):
         if self._supervisor is not None:
             self._supervisor.close()
             self._supervisor = None
-        if self._snapshot_store is not None:
-            await self._snapshot_store.close()
+        await self._snapshot_store.close()
         await self.participant.stop()
 
     async def snapshot(self, applied_slot: int) -> bytes:
@@ -134,8 +131,7 @@ class ReplicaRole(ParticipantOwner):
                 f"the recovered state. Call concoord.recover({self.participant.boot.name!r}) again."
             )
         self._seed = snapshot
-        if self._snapshot_store is not None:
-            await self._snapshot_store.begin_with(snapshot)
+        await self._snapshot_store.begin_with(snapshot)
 
     def hand_over(self, index: int) -> bool:
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
@@ -147,7 +143,7 @@ class ReplicaRole(ParticipantOwner):
         config = self._config
         view = await self._discovery.view()
         self._has_view = True
-        saved = await asyncio.to_thread(self._snapshot_store.newest) if self._snapshot_store is not None else None
+        saved = await asyncio.to_thread(self._snapshot_store.newest)
         now_s = time.monotonic()
         rng = random.Random(self.participant.me.incarnation)
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
@@ -160,11 +156,8 @@ class ReplicaRole(ParticipantOwner):
         for member in self.participant.links.members():
             self._service.connected(member, now_s)
         self._perform()
-        if self._snapshot_store is not None:
-            service = self._service
-            await begin_again_if_free(
-                self.participant, self._snapshot_store.directory, lambda: service.applied_slot > 0
-            )
+        service = self._service
+        await begin_again_if_free(self.participant, self._snapshot_store.directory, lambda: service.applied_slot > 0)
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
@@ -228,6 +221,7 @@ class ReplicaRole(ParticipantOwner):
             service.flush(now_s, time.time_ns())
             self._perform()
             self._wake_for_alarm(service)
+        self._snapshot_store.tick(now_s)
         self._take_snapshot()
 
     @override
@@ -252,6 +246,7 @@ class ReplicaRole(ParticipantOwner):
             unsaved=service.state.trials.failure,
             tried_slot=service.state.trials.seen_slot,
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
+            data_fault=self._snapshot_store.fault,
         )
 
     def _aim(self, view: View) -> None:
@@ -304,9 +299,8 @@ class ReplicaRole(ParticipantOwner):
             decisions = self._hold(decisions, replica)
         if decisions or service.readings.ready:
             reads, service.readings.ready = service.readings.ready, []
-            if self._snapshot_store is not None:
-                for decided in decisions:
-                    self._snapshot_store.schedule.logged(1, len(decided.value))
+            for decided in decisions:
+                self._snapshot_store.schedule.logged(1, len(decided.value))
             supervisor.execute(decisions, reads)
         if service.to_clients:
             messages, service.to_clients = service.to_clients, []
@@ -334,8 +328,7 @@ class ReplicaRole(ParticipantOwner):
             service.state.install, self._held = None, []
         if service.state.discard_saved:
             service.state.discard_saved = False
-            if self._snapshot_store is not None:
-                self._snapshot_store.discard()
+            self._snapshot_store.discard()
 
     def _announce_changes(self, replica: Replica) -> None:
         """Tell the registries of a new view, and of the beginning or end of a leadership."""
@@ -387,8 +380,7 @@ class ReplicaRole(ParticipantOwner):
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             return
-        if self._snapshot_store is not None:
-            service.replica.truncation.durable_slot = self._snapshot_store.schedule.durable_slot
+        service.replica.truncation.durable_slot = self._snapshot_store.schedule.durable_slot
         if self._is_taking_snapshot:
             return
         if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial:
@@ -408,7 +400,7 @@ class ReplicaRole(ParticipantOwner):
         if time.monotonic() < self._snapshot_not_before_s or service.state.is_wrong:
             return False
         is_asked = any(slot <= service.applied_slot for slot, _ in self._snapshot_requests)
-        is_due = self._snapshot_store is not None and self._snapshot_store.schedule.is_due(service.replica)
+        is_due = self._snapshot_store.schedule.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
 
     def _snapshot_taken(self, taken: Snapshot | SnapshotFailed, fault: Verdict | None) -> None:
@@ -432,7 +424,8 @@ class ReplicaRole(ParticipantOwner):
         if self._service is not None and isinstance(taken, Snapshot):
             self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
-            if self._snapshot_store is not None and (not self._is_trial or self._service.replica.truncation.is_eager):
+            is_eager = self._service.replica.truncation.is_eager
+            if not self._is_trial or (is_eager and self._snapshot_store.has_budget_for(taken)):
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
@@ -449,8 +442,7 @@ class ReplicaRole(ParticipantOwner):
             fault = Verdict((error.object_id,), "__getstate__", cause, kind=FaultKind.PICKLING)
         if fault is not None:
             service.state.tell_leader(fault, now_s)
-            if self._snapshot_store is not None:
-                self._snapshot_store.preserve()
+            self._snapshot_store.preserve()
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         service = self._service
@@ -461,7 +453,7 @@ class ReplicaRole(ParticipantOwner):
             service.executed(applied, time.monotonic())
             self._is_alarm_next = applied.is_alarm_next
             self._wake_for_alarm(service)
-            if applied.verdicts and self._snapshot_store is not None:
+            if applied.verdicts:
                 self._snapshot_store.schedule.wanted_slot = applied.next_slot
         for reply in reads:
             service.answer(reply)
@@ -474,14 +466,18 @@ class SnapshotStore:
     A restart begins from the newest, and the log below it may be dropped. ``serving.transfer.SnapshotSchedule`` decides
     when one is due; this class writes it.
 
-    The role ends if a write fails, because the disk is full for example: without snapshots the log is kept, and would
-    fill the disks of the whole ensemble.
+    Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
+    ends if a write fails, because the disk is full for example. Without ``storage=`` such a snapshot counts as written:
+    calls go on, the status has a warning, and a snapshot is written again when there is room.
     """
 
-    def __init__(self, boot: Boot, fail_stop: FailStop) -> None:
-        self._files = open_furthest(
-            boot.data_directory(), lambda directory: SnapshotFiles(directory, ensemble=boot.ensemble)
-        )
+    def __init__(self, boot: Boot, host: HostInfo, fail_stop: FailStop) -> None:
+        def opened(directory: Path) -> SnapshotFiles | ScratchSnapshots:
+            return (SnapshotFiles if boot.config.storage else ScratchSnapshots)(directory, ensemble=boot.ensemble)
+
+        self._files = open_furthest(boot.data_directory(host.scratch), opened)
+        self._check_interval_s = boot.config.disk_retry_s
+        self._checked_at_s = self._written_at_s = time.monotonic()
         self.schedule = SnapshotSchedule(boot.config)
         self._fail_stop = fail_stop
         #: The disk's tasks, done one at a time, in order.
@@ -494,12 +490,30 @@ class SnapshotStore:
         """The directory of the snapshot files."""
         return self._files.directory
 
+    @property
+    def fault(self) -> str:
+        """Why the newest snapshot is not on disk although the replica goes on; empty if it is."""
+        return self._files.fault if isinstance(self._files, ScratchSnapshots) else ""
+
+    def has_budget_for(self, snapshot: Snapshot) -> bool:
+        """Return whether to write a snapshot that is not due, and would only shorten the replay after a restart."""
+        budget_bytes = (time.monotonic() - self._written_at_s) * _OPTIONAL_BYTES_PER_S
+        return isinstance(self._files, SnapshotFiles) or len(snapshot.data) <= budget_bytes
+
+    def tick(self, now_s: float) -> None:
+        """Check now and then whether a snapshot has to be written again."""
+        is_due = now_s - self._checked_at_s >= self._check_interval_s and not self._tasks
+        if is_due and isinstance(self._files, ScratchSnapshots):
+            self._checked_at_s = now_s
+            self._begin(self._check(self._files))
+
+    async def _check(self, files: ScratchSnapshots) -> None:
+        async with self._disk_lock:
+            self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
+
     def newest(self) -> bytes | None:
         """Return the snapshot to start from, if any. Call it only after the first view is decided."""
-        self._files.adopt_seed()
-        with machine_faults(self.directory):
-            (self.directory / HAS_BEGUN).touch()
-        found = self._files.newest()
+        found = self._files.begin()
         if found is None:
             return None
         slot, data = found
@@ -513,15 +527,17 @@ class SnapshotStore:
     def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
         """Write a snapshot, unless the disk has one as new; call ``kept`` when it is on disk."""
         if self.schedule.begin(snapshot.slot, learner):
+            self._written_at_s = time.monotonic()
             self._begin(self._write(snapshot, kept, self._discards))
 
     def preserve(self) -> None:
-        """Copy the newest snapshot to ``before-quarantine-SLOT``, because later ones may lack an object."""
-        self._begin(self._preserve())
+        """With storage, copy the newest snapshot to ``before-quarantine-SLOT``: later ones may lack an object."""
+        if isinstance(self._files, SnapshotFiles):
+            self._begin(self._preserve(self._files))
 
-    async def _preserve(self) -> None:
+    async def _preserve(self, files: SnapshotFiles) -> None:
         async with self._disk_lock:
-            await asyncio.to_thread(self._files.preserve_newest, "before-quarantine")
+            await asyncio.to_thread(files.preserve_newest, "before-quarantine")
 
     def discard(self) -> None:
         """Set aside all snapshots, also one that is being written, because their state is known to be wrong."""

@@ -210,7 +210,7 @@ class SnapshotSink:
 
 
 class SnapshotSchedule:
-    """Decides when a replica with storage writes a snapshot to its disk; the replica's role takes and writes it.
+    """Decides when a replica writes a snapshot to its disk; the replica's role takes and writes it.
 
     A snapshot is due:
 
@@ -223,6 +223,7 @@ class SnapshotSchedule:
     - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
       start from such a disk alone.
     - After a verdict, so that a restart does not run into its fault again.
+    - When the last one ``is_missing``.
 
     The leader takes part only if fewer than two other replicas can do it: pickling delays everything else.
     """
@@ -232,6 +233,8 @@ class SnapshotSchedule:
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
         self.wanted_slot = 0
+        #: Whether the snapshot at ``durable_slot`` was removed or could not be written (``disk.scratch``).
+        self.is_missing = False
         self._least_bytes = config.snapshot_log_bytes
         self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
         self._slot_bytes = config.snapshot_log_bytes // _LOG_SLOTS
@@ -252,6 +255,8 @@ class SnapshotSchedule:
     def is_due(self, replica: Replica) -> bool:
         """Return whether this replica should take a snapshot now."""
         truncation, view = replica.truncation, replica.view
+        if self.is_missing and not self._is_writing:
+            return truncation.applied_slot >= self.durable_slot
         if self._is_writing or truncation.applied_slot <= self.durable_slot:
             return False
         if replica.is_leader and truncation.present(view) >= COPIES:
@@ -266,9 +271,10 @@ class SnapshotSchedule:
 
         What the log has grown by since the snapshot was taken counts for the next one.
         """
-        if self._is_writing or slot <= self.durable_slot:
+        is_newer = slot > self.durable_slot or (self.is_missing and slot == self.durable_slot)
+        if self._is_writing or not is_newer:
             return False
-        self._is_writing = True
+        self._is_writing, self.is_missing = True, False
         self._log_bytes = self._value_bytes = 0
         self.logged(*learner.grown_since(slot))
         return True
@@ -289,8 +295,8 @@ class Trials:
 
     A method may put something unpicklable into its object. If that showed only once a replica is lost, no other could
     replace it. So followers try regularly, and the status shows the result. They keep the last snapshot that succeeded,
-    if it is small, and without storage also the log from there on: with both, a lost replica can be replaced all the
-    same, and loses nothing that the method did.
+    if it is small. The log goes on from there, so a lost replica can be replaced all the same, and loses nothing that
+    the method did.
     """
 
     def __init__(self) -> None:
@@ -300,8 +306,6 @@ class Trials:
         self.seen_slot = 0
         #: The last snapshot that succeeded; None if there is none, or it is large.
         self.kept: Snapshot | None = None
-        #: Without storage, the log must be kept from this slot on.
-        self.keep_from = 0
         self._pause_s = _TRIAL_INTERVAL_S
         self._not_before_s = 0.0
 
@@ -315,14 +319,13 @@ class Trials:
         is_small = len(snapshot.data) <= _SMALL_BYTES
         self.failure = ""
         self.kept = snapshot if is_small else None
-        self.keep_from = snapshot.slot if is_small else NEVER
         self.seen_slot = snapshot.slot
         self._pause_s = max(_TRIAL_INTERVAL_S, _PAUSE_S * len(snapshot.data) / _SMALL_BYTES)
         self._not_before_s = now_s + self._pause_s
 
     def discard(self) -> None:
         """Drop the kept snapshot: the state is wrong, so the snapshot may be too."""
-        self.kept, self.keep_from = None, NEVER
+        self.kept = None
 
     def failed(self, failure: str, slot: int, now_s: float) -> None:
         """Record that no snapshot of the state up to this slot could be taken."""
@@ -360,7 +363,6 @@ class StateKeeping:
         #: Tells whether snapshots can be taken at all.
         self.trials = Trials()
         self._trial_is_due = self._is_asked_to_try = False
-        replica.truncation.keep_from = self.trials.keep_from
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
         self._comparison = Comparison()
@@ -404,7 +406,6 @@ class StateKeeping:
 
     def _tried(self) -> None:
         self._trial_is_due = self._is_asked_to_try = False
-        self._replica.truncation.keep_from = self.trials.keep_from
 
     def reached(self, report: DigestReport, now_s: float) -> None:
         """Send the executor's digests to the leader, which compares them."""

@@ -133,7 +133,7 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
         for each in systems:
             locks[f"lock of {each.name}"] = each.lock
             writes[f"write of {each.name}"] = each.write
-        kind = "with storage" if is_durable else "in memory"
+        kind = "with storage" if is_durable else "without storage"
         bare = {_BARE_LOCK: systems[0].bare_lock} if systems and isinstance(systems[0], Etcd) else {}
         samples = latencies(locks | bare, rounds=rounds, calls_per_round=200)
         best = min(locks.keys() - {"lock"}, key=lambda each: samples[each].quantile(0.5), default="lock")

@@ -25,6 +25,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Ensemble, EnsembleStatus
+from tests.integration.members import kill_with_data
 
 _NAME = "large"
 _INTERVAL_S = 0.002
@@ -213,9 +214,7 @@ class Bench:
 
     def replace_acceptor(self) -> None:
         """A view change, at which every follower writes a snapshot to its disk."""
-        acceptor = self._ensemble.status().acceptors[0]
-        assert acceptor.pid is not None
-        os.kill(acceptor.pid, signal.SIGKILL)
+        kill_with_data(self._ensemble.status().acceptors[0])
         time.sleep(1.0)
 
 

@@ -109,7 +109,7 @@ def test_joining_fails_with_a_wrong_token_object_or_storage(capsys: pytest.Captu
             assert "has counter.Counter, not lock.Lock" in refusal(
                 capsys, "replica", *there, "-t", TOKEN, "-o", "lock.Lock"
             )
-            assert "in memory" in refusal(capsys, "acceptor", *there, "-t", TOKEN, "-w", "data")
+            assert "only while its nodes run" in refusal(capsys, "acceptor", *there, "-t", TOKEN, "-w", "data")
         finally:
             endpoint.close()
 

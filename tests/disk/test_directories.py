@@ -49,10 +49,10 @@ def test_locked_directories_are_skipped(own: Path) -> None:
     second = opened(own)
     assert second.directory == own.with_name("acceptor-1.2")
     assert second.reach == -1
-    assert locked_by_others(own, second.directory) == [own]
+    assert locked_by_others(second.directory) == [own]
     assert opened(own).directory == own.with_name("acceptor-1.3")
     first.close()
-    assert locked_by_others(own, second.directory) == [own.with_name("acceptor-1.3")]
+    assert locked_by_others(second.directory) == [own.with_name("acceptor-1.3")]
 
 
 @pytest.mark.parametrize(("first", "second", "chosen"), [(4, -1, 1), (4, 5, 2), (5, 4, 1), (4, 4, 2)])
@@ -61,7 +61,7 @@ def test_the_unlocked_directory_with_the_newest_data_is_opened(own: Path, first:
     for each in both:
         each.close()
     assert opened(own).directory == directories_of(own)[chosen - 1].directory
-    assert not locked_by_others(own, directories_of(own)[chosen - 1].directory)  # The others are unlocked again.
+    assert not locked_by_others(directories_of(own)[chosen - 1].directory)  # The others are unlocked again.
 
 
 def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+from pathlib import Path
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
@@ -43,6 +45,21 @@ def kill(member: MemberStatus | None) -> None:
     os.kill(member.pid, signal.SIGKILL)
 
 
+def data_directory(member: MemberStatus) -> Path:
+    """Return the directory that the process of an acceptor or replica has locked."""
+    paths = (Path(os.path.realpath(link)) for link in Path(f"/proc/{member.pid}/fd").iterdir())
+    return next(path.parent for path in paths if path.match(f"{member.role}-*/lock"))
+
+
+def kill_with_data(member: MemberStatus) -> None:
+    """Kill a member and delete its data, as the loss of its node does."""
+    directory = data_directory(member)
+    assert member.pid is not None
+    os.kill(member.pid, signal.SIGSTOP)  # It would write its data again.
+    shutil.rmtree(directory)
+    kill(member)
+
+
 def leader(status: EnsembleStatus) -> MemberStatus:
     """Return the leader, which must exist."""
     assert status.leader is not None
@@ -60,11 +77,11 @@ def a_voter(status: EnsembleStatus) -> MemberStatus:
 
 
 def await_restart(name: str, role: str, old: MemberStatus) -> MemberStatus:
-    """Wait until another incarnation is alive at the index of ``old``, and return it."""
+    """Wait until another process is alive at the index of ``old``, and return it."""
 
     def look() -> MemberStatus | None:
         members: tuple[MemberStatus, ...] = getattr(concoord.status(name), role)
-        return next((m for m in members if m.index == old.index and m.alive and m.incarnation != old.incarnation), None)
+        return next((m for m in members if m.index == old.index and m.alive and m.pid != old.pid), None)
 
     found = until(look)
     assert found is not None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +11,8 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray import MemberStatus
+from tests.integration.members import kill_with_data
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -51,7 +52,7 @@ def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
         assert table.returncode == 0
         assert table.stdout.count("\nreplica ") == 2
         told = json.loads(command(cluster, "status", "--name", "shell", "--json").stdout)
-        os.kill(told["acceptors"][0]["pid"], signal.SIGKILL)
+        kill_with_data(MemberStatus(**told["acceptors"][0]))
         lost = command(cluster, "status", "--name", "shell")
         assert lost.returncode == 1
         assert "NO MAJORITY" in lost.stdout

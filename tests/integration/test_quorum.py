@@ -1,4 +1,4 @@
-"""A lost majority: two acceptors that restart without memory do not count, and all calls fail with a clear error."""
+"""A lost majority: acceptors that restart without their data do not count, and all calls fail with a clear error."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import a_voter, await_all_alive, await_restart, kill, leader
+from tests.integration.members import a_voter, await_all_alive, await_restart, kill, kill_with_data, leader
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
 
@@ -20,15 +20,15 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
 @pytest.mark.promise
-def test_calls_fail_after_a_majority_of_the_acceptors_lost_its_memory(own_ensemble: MakeEnsemble) -> None:
+def test_calls_fail_after_a_majority_of_the_acceptors_lost_its_data(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("majority", quorum_timeout_s=3).name
     tally = Tally.options(name="t", ensemble=name).remote()
     assert ray.get(tally.increment.remote()) == 1
 
     first, second = [acceptor for acceptor in await_all_alive(name).acceptors if acceptor.in_view][:2]
-    kill(first)
-    kill(second)
-    # Soon three acceptors are alive again, two of them without memory. They are no majority.
+    kill_with_data(first)
+    kill_with_data(second)
+    # Soon three acceptors are alive again, two of them without their data. They are no majority.
     for error in errors_of(calls_of(tally)):
         assert isinstance(error, (concoord.QuorumLost, concoord.OutcomeUnknown))
         assert "concoord.status" in str(error)
@@ -71,7 +71,7 @@ def test_a_parked_call_fails_when_the_majority_is_lost(own_ensemble: MakeEnsembl
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
     parked = semaphore.acquire.remote()
     assert ray.wait([parked], timeout=0.5)[0] == []
-    kill(a_voter(await_all_alive(name)))
+    kill_with_data(a_voter(await_all_alive(name)))
     with pytest.raises(concoord.OutcomeUnknown):
         ray.get(parked, timeout=60)
 

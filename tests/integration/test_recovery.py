@@ -12,7 +12,7 @@ import ray
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, await_full_strength, kill
+from tests.integration.members import await_all_alive, await_full_strength, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -31,7 +31,7 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
         concoord.recover(old.name)
     until(lambda: len({replica.applied_slot for replica in await_all_alive(old.name).replicas}) == 1)
     for acceptor in await_all_alive(old.name).acceptors[:2]:
-        kill(acceptor)
+        kill_with_data(acceptor)
     with pytest.raises((concoord.QuorumLost, concoord.OutcomeUnknown)):
         counter.increment()
     until(lambda: not concoord.status(old.name).has_quorum)
@@ -59,7 +59,7 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     parked, lost = [semaphore.acquire.remote() for _ in range(500)], lock.lost.remote()
     until(lambda: len(semaphore.inspect().waiting) == len(parked) and lock.inspect().awaiting_loss)
     for acceptor in await_all_alive(old.name).acceptors[:2]:
-        kill(acceptor)
+        kill_with_data(acceptor)
     until(lambda: concoord.status(old.name).leader is None)
     unsent = [counter.increment.remote() for _ in range(10)]
     read = counter.getvalue.remote()

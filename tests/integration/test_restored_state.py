@@ -12,7 +12,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import a_follower, await_full_strength, await_restart, kill, leader
+from tests.integration.members import a_follower, await_full_strength, await_restart, kill, kill_with_data, leader
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -44,7 +44,7 @@ def test_array_views_are_still_views_on_restored_replicas(own_ensemble: MakeEnse
             assert grid.add() == total
         time.sleep(1.5)  # The log is truncated, so a restarted replica needs a snapshot.
         lost = leader(await_full_strength(name))
-        kill(lost)
+        kill_with_data(lost)
         await_restart(name, "replicas", lost)
     assert grid.add() == total + 3
 
@@ -181,7 +181,7 @@ def test_status_names_an_object_that_no_snapshot_can_hold_and_replicas_restart(o
     assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in fault
     for given in range(101, 104):  # Until every replica has restarted since the object was spoilt.
         lost = leader(await_full_strength(name))
-        kill(lost)
+        kill_with_data(lost)
         assert turns.give() == given
         await_restart(name, "replicas", lost)
         until(lambda: all((replica.applied_slot or 0) > 100 for replica in concoord.status(name).replicas))

@@ -10,7 +10,7 @@ import pytest
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.load import Load
-from tests.integration.members import a_follower, a_voter, await_full_strength, await_restart, kill, leader
+from tests.integration.members import a_follower, a_voter, await_full_strength, await_restart, kill_with_data, leader
 from tests.integration.waiting import until
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
@@ -19,12 +19,12 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsemble) -> None:
-    """In memory, each restarts with a new identity: after three view changes no acceptor of the first view is left."""
+    """Each restarts without its data, as a new acceptor: after three view changes none of the first view is left."""
     name = own_ensemble("all-acceptors-anew").name
     load = Load(concoord.Counter.options(ensemble=name).remote(), "counter")
     for index in range(3):
         old = await_full_strength(name).acceptors[index]
-        load.run(8, lambda old=old: kill(old))
+        load.run(8, lambda old=old: kill_with_data(old))
         new = await_restart(name, "acceptors", old)
         status = await_full_strength(name)
         assert status.epoch == index + 1
@@ -61,7 +61,7 @@ def test_a_replica_that_missed_truncated_slots_gets_a_snapshot(own_ensemble: Mak
     for victim in ("follower", "leader", "follower"):
         status = await_full_strength(name)
         old = leader(status) if victim == "leader" else a_follower(status)
-        kill(old)
+        kill_with_data(old)
         await_restart(name, "replicas", old)
 
         def is_level() -> bool:
@@ -83,7 +83,7 @@ def test_an_ensemble_grows_and_shrinks_while_it_is_used(own_ensemble: MakeEnsemb
     status = await_full_strength(ensemble.name)
     assert [acceptor.index for acceptor in status.acceptors] == [0, 1, 2, 3, 4]
     for acceptor in status.acceptors[:2]:  # Two of five may die now.
-        kill(acceptor)
+        kill_with_data(acceptor)
     load.run(8, lambda: None)
     await_full_strength(ensemble.name)
     load.run(40, lambda: ensemble.resize(acceptors=1, replicas=2))

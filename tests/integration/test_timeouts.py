@@ -18,7 +18,7 @@ import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, kill
+from tests.integration.members import await_all_alive, kill_with_data
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
@@ -158,7 +158,7 @@ def test_calls_end_at_their_timeout_without_a_majority(own_ensemble: MakeEnsembl
     tally = Tally.options(ensemble=name).remote()
     tally.increment()
     for acceptor in [each for each in await_all_alive(name).acceptors if each.in_view][:2]:
-        kill(acceptor)
+        kill_with_data(acceptor)
     until(lambda: concoord.status(name).leader is None)
     for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
         assert isinstance(error, (concoord.CallTimeout, concoord.OutcomeUnknown)), error

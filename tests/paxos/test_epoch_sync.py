@@ -18,7 +18,7 @@ SECOND = view(epoch=1, first_slot=5)
 TIMEOUT_S = CONFIG.election_timeout_s
 
 
-def entered(config: Config = CONFIG, linked: tuple[int, ...] = (1, 2)) -> Replica:
+def entered(config: Config = CONFIG, linked: tuple[int, ...] = (1, 2), durable_slot: int = 5) -> Replica:
     """Return a leader that has just ended phase 1 of the second epoch, at time 0."""
     one = Replica(replica(0), SECOND, config, noop=NOOP, rng=random.Random(0), now_s=0.0)
     one.set_members(tuple(map(acceptor, range(3))), tuple(map(replica, range(3))))
@@ -26,6 +26,7 @@ def entered(config: Config = CONFIG, linked: tuple[int, ...] = (1, 2)) -> Replic
         one.connected(replica(index), 0.0)
     one.learner.jump(SECOND.first_slot)
     one.truncation.applied_slot = SECOND.first_slot
+    one.truncation.durable_slot = durable_slot
     one._scout(0.0)
     for index in (0, 1):
         shown = replace(promise(one.leader.ballot, from_slot=SECOND.first_slot), epoch=1)
@@ -34,7 +35,7 @@ def entered(config: Config = CONFIG, linked: tuple[int, ...] = (1, 2)) -> Replic
     return one
 
 
-def tell(one: Replica, index: int, epoch: int = 1, now_s: float = 0.01, durable_slot: int = 0) -> None:
+def tell(one: Replica, index: int, epoch: int = 1, now_s: float = 0.01, durable_slot: int = 5) -> None:
     one.receive(replica(index), Progress(epoch, 5, durable_slot), now_s)
 
 
@@ -162,8 +163,8 @@ def test_the_next_view_does_not_wait_forever() -> None:
     assert next_view_is_proposed(one, 10.2 * TIMEOUT_S)
 
 
-def test_with_storage_the_next_view_waits_for_snapshots_on_two_disks() -> None:
-    one = entered(replace(CONFIG, storage="/data"))
+def test_the_next_view_waits_for_snapshots_on_two_disks() -> None:
+    one = entered(durable_slot=0)
     tell(one, 1, durable_slot=5)
     tell(one, 2, durable_slot=4)
     assert not next_view_is_proposed(one, 1.0)
@@ -174,7 +175,7 @@ def test_with_storage_the_next_view_waits_for_snapshots_on_two_disks() -> None:
 
 def test_without_other_replicas_the_next_view_waits_only_for_the_leaders_disk() -> None:
     """Its acceptors must be replaced even if the other replicas are lost for good."""
-    one = entered(replace(CONFIG, storage="/data"), linked=())
+    one = entered(linked=(), durable_slot=0)
     one.leader.is_held = False
     assert not next_view_is_proposed(one, 1.0)
     one.truncation.durable_slot = 5

@@ -13,8 +13,7 @@ from concoord_ray.paxos.messages import Progress, View
 from tests.paxos.pieces import acceptor, follower, replica, view
 
 SIZE = Size(acceptors=3, replicas=3)
-IN_MEMORY = Config()
-ON_DISK = Config(storage="/data")
+DEFAULTS = Config()
 #: The slot of the resize command, and the view that follows it.
 RESIZED = 49
 NEW = view(epoch=2, first_slot=50)
@@ -24,42 +23,40 @@ NEW = view(epoch=2, first_slot=50)
 class Case:
     why: str
     standings: list[tuple[View | None, int]]
-    in_memory: bool
-    on_disk: bool
+    is_reached: bool
 
 
 @pytest.mark.parametrize(
     "case",
     [
-        Case("all have entered it", [(NEW, 50)] * 3, True, True),
+        Case("all have entered it", [(NEW, 50)] * 3, True),
         # In that view another size may have been proposed, which may still take effect.
-        Case("all are in the view before it", [(view(epoch=1, first_slot=49), 50)] * 3, False, False),
-        Case("one has not answered", [(NEW, 50)] * 2, False, False),
-        Case("one is in the epoch before", [(NEW, 50), (NEW, 50), (view(epoch=1), 50)], False, False),
-        Case("one has no view", [(NEW, 50), (NEW, 50), (None, 0)], False, False),
-        Case("acceptors are missing", [(view(acceptors=2, epoch=2), 50)] * 3, False, False),
-        Case("there are more acceptors", [(view(acceptors=5, epoch=2), 50)] * 3, False, False),
-        Case("a replica is missing", [(view(replicas=2, epoch=2), 50)] * 3, False, False),
+        Case("all are in the view before it", [(view(epoch=1, first_slot=49), 50)] * 3, False),
+        Case("one has not answered", [(NEW, 50)] * 2, False),
+        Case("one is in the epoch before", [(NEW, 50), (NEW, 50), (view(epoch=1), 50)], False),
+        Case("one has no view", [(NEW, 50), (NEW, 50), (None, 0)], False),
+        Case("acceptors are missing", [(view(acceptors=2, epoch=2), 50)] * 3, False),
+        Case("there are more acceptors", [(view(acceptors=5, epoch=2), 50)] * 3, False),
+        Case("a replica is missing", [(view(replicas=2, epoch=2), 50)] * 3, False),
         # A restart from a snapshot of the previous epoch needs that epoch's acceptors, and its replicas' log.
-        Case("one disk has a snapshot of the new epoch", [(NEW, 50), (NEW, 49), (NEW, 0)], True, False),
-        Case("two disks have one", [(NEW, 50), (NEW, 0), (NEW, 60)], True, True),
+        Case("one disk has a snapshot of the new epoch", [(NEW, 50), (NEW, 49), (NEW, 0)], False),
+        Case("two disks have one", [(NEW, 50), (NEW, 0), (NEW, 60)], True),
     ],
     ids=lambda case: case.why,
 )
 def test_a_resize_ends_when_removed_members_are_no_longer_needed(case: Case) -> None:
-    assert is_reached(SIZE, RESIZED, case.standings, IN_MEMORY) is case.in_memory
-    assert is_reached(SIZE, RESIZED, case.standings, ON_DISK) is case.on_disk
+    assert is_reached(SIZE, RESIZED, case.standings) is case.is_reached
 
 
 def test_a_resize_to_one_replica_needs_a_snapshot_on_one_disk() -> None:
     alone = view(replicas=1, epoch=3, first_slot=7)
-    assert not is_reached(Size(3, 1), 5, [(alone, 6)], ON_DISK)
-    assert is_reached(Size(3, 1), 5, [(alone, 7)], ON_DISK)
+    assert not is_reached(Size(3, 1), 5, [(alone, 6)])
+    assert is_reached(Size(3, 1), 5, [(alone, 7)])
 
 
 def test_a_resize_needs_members_with_the_right_indices() -> None:
     odd = View(1, (*view().acceptors[:2], view(acceptors=5).acceptors[4]), (0, 1, 3))
-    assert not is_reached(SIZE, -1, [(odd, 0)] * 3, IN_MEMORY)
+    assert not is_reached(SIZE, -1, [(odd, 100)] * 3)
 
 
 # The view that the leader wants.
@@ -67,7 +64,7 @@ def test_a_resize_needs_members_with_the_right_indices() -> None:
 
 def judged(size: Size, current: View, alive: tuple[int, ...], replicas: tuple[int, ...]) -> tuple[list[int], list[int]]:
     """Return the member indices of the view that replica 0 wants while these acceptors and other replicas answer."""
-    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
     membership.size = size
     for index in alive:
         membership.heard(acceptor(index), 10.0)
@@ -78,7 +75,7 @@ def judged(size: Size, current: View, alive: tuple[int, ...], replicas: tuple[in
 
 
 def test_an_ensemble_does_not_shrink_to_a_replica_that_is_silent() -> None:
-    membership, truncation = ViewPlanner(1, IN_MEMORY), Truncation(1, IN_MEMORY)
+    membership, truncation = ViewPlanner(1, DEFAULTS), Truncation(1, DEFAULTS)
     membership.size = Size(3, 1)
     for index in range(3):
         membership.heard(acceptor(index), 10.0)
@@ -95,7 +92,7 @@ def test_replicas_change_even_if_the_acceptors_cannot() -> None:
 
 
 def test_an_acceptor_whose_connection_was_closed_does_not_count_as_alive() -> None:
-    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
     membership.size = Size(4, 3)
     newcomer = acceptor(3)
     membership.set_acceptors((*map(acceptor, range(3)), newcomer))
@@ -110,7 +107,7 @@ def test_an_acceptor_whose_connection_was_closed_does_not_count_as_alive() -> No
 
 def test_every_resize_is_followed_by_a_new_view() -> None:
     """Even if the view has that size already: stop-signs that were proposed in it before are then void."""
-    membership, truncation = ViewPlanner(0, IN_MEMORY), Truncation(0, IN_MEMORY)
+    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
     for index in range(3):
         membership.heard(acceptor(index), 10.0)
     current = view(epoch=1, first_slot=20)
@@ -131,19 +128,19 @@ def kept_below(truncation: Truncation, learner: Learner) -> int:
 def test_the_log_is_kept_for_a_replica_that_is_joining_the_view() -> None:
     """Otherwise its snapshot would be too old each time it arrives."""
     truncation, learner = Truncation(0, Config(truncate_slots=10)), Learner()
-    truncation.applied_slot = 500
-    truncation.progressed(replica(1), Progress(0, 500, 0), 10.0)
+    truncation.applied_slot = truncation.durable_slot = 500
+    truncation.progressed(replica(1), Progress(0, 500, 500), 10.0)
     truncation.progressed(replica(2), Progress(0, 0, 0), 10.0)
     assert kept_below(truncation, learner) == 0
-    learner.log_bytes = IN_MEMORY.max_log_bytes // 2 + 1  # Unless the log is nearly full.
+    learner.log_bytes = DEFAULTS.max_log_bytes // 2 + 1  # Unless the log is nearly full.
     assert kept_below(truncation, learner) == 500
 
 
 def test_a_nearly_full_log_is_truncated_even_by_a_few_slots() -> None:
     """A full log accepts no slots, so it would never reach the size that is worth a truncation."""
     truncation, learner = Truncation(0, Config(max_log_bytes=4000)), Learner()
-    truncation.applied_slot = 5
-    truncation.progressed(replica(1), Progress(0, 5, 0), 10.0)
+    truncation.applied_slot = truncation.durable_slot = 5
+    truncation.progressed(replica(1), Progress(0, 5, 5), 10.0)
     learner.log_bytes = 999
     assert kept_below(truncation, learner) == 0
     learner.log_bytes = 1000

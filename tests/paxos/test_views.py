@@ -247,11 +247,11 @@ def test_the_log_is_kept_until_every_replica_of_the_view_has_executed_it() -> No
     for _ in range(one._config.truncate_slots + 1):
         accept(one, one.propose(b"v", 0.0))
     one.truncation.applied_slot = one.learner.next_slot
-    reached = one.learner.next_slot
+    reached = one.truncation.durable_slot = one.learner.next_slot
     now_s = 1.0
     for told, below in (((1, reached),), 0), (((1, reached), (2, 7)), 0), (((1, reached), (2, reached)), reached):
         for index, slot in told:
-            one.receive(replica(index), Progress(0, slot, 0), now_s)
+            one.receive(replica(index), Progress(0, slot, slot), now_s)
         for index in (0, 1):
             one.receive(acceptor(index), Pong(0, one.leader.ballot, 0, 0), now_s)
         one.tick(now_s)

@@ -21,7 +21,7 @@ from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, Repo
 from concoord_ray.roles.participant import FailStop, Participant
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
-from tests.support.roles import LEADER, NoDiscovery, Sent, boot
+from tests.support.roles import LEADER, NoDiscovery, Sent, boot, host
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
@@ -175,7 +175,7 @@ def test_a_broken_replica_ends_its_process_though_closing_its_links_fails(
     ends: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
-        role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), HERE, NoDiscovery())
+        role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), host(), NoDiscovery())
         monkeypatch.setattr(role.participant.links, "close", fail)
         role.broken(StorageFailed("no space"))
         assert ends == []

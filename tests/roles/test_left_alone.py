@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 
 import pytest
 
@@ -11,10 +10,9 @@ from concoord_ray.cluster import actors
 from concoord_ray.cluster.actors import RoleActor
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from tests.support.roles import NoDiscovery, boot
+from tests.support.roles import NoDiscovery, boot, host
 
 PATIENCE_S = 10.0
 
@@ -45,7 +43,7 @@ def test_a_stopped_member_ends_its_process_if_it_is_not_killed(
         monkeypatch.setattr(actors, "exit_broken", end)
         monkeypatch.setattr(actors, "_KILLED_WITHIN_S", 0.25)
         actor = object.__new__(RoleActor)
-        actor._role = of(boot(role), HostInfo("127.0.0.1", "n", os.getpid()), Silent())
+        actor._role = of(boot(role), host(), Silent())
         await actor._role.start()
         await actor.stop()
         assert not ended

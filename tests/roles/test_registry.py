@@ -18,7 +18,7 @@ from concoord_ray.roles.directory import Directory, HostInfo, MemberReport
 from concoord_ray.roles.participant import Participant
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
-from tests.support.roles import boot
+from tests.support.roles import boot, host
 
 PLACE = HostInfo("127.0.0.1", "a node", 1)
 SILENT_AFTER_S = 0.3
@@ -76,7 +76,7 @@ async def a_registry(ray: Ray) -> RegistryRole:
 
 
 async def an_acceptor(ray: Ray) -> AcceptorRole:
-    started = AcceptorRole(boot(Role.ACCEPTOR), PLACE, ray)
+    started = AcceptorRole(boot(Role.ACCEPTOR), host(), ray)
     await started.start()
     return started
 

@@ -17,11 +17,10 @@ from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.protocol.messages import NotLeader, Reply
-from concoord_ray.roles.directory import HostInfo
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import decode
 from concoord_ray.serving.service import Service
-from tests.support.roles import ENSEMBLE, NoDiscovery, boot
+from tests.support.roles import ENSEMBLE, NoDiscovery, boot, host
 
 CLIENT = Member(Role.CLIENT, 0, 5)
 ACCEPTORS = tuple(Member(Role.ACCEPTOR, index, index + 10) for index in range(3))
@@ -60,7 +59,7 @@ class FakeSupervisor:
 
 def replica() -> Any:
     """Return a replica with a view and without connections."""
-    role: Any = ReplicaRole(boot(Role.REPLICA), HostInfo("127.0.0.1", "node", 1), NoDiscovery())
+    role: Any = ReplicaRole(boot(Role.REPLICA), host(), NoDiscovery())
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.participant.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
@@ -16,7 +17,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.replica import SnapshotStore
 from concoord_ray.serving.transfer import Snapshot
-from tests.support.roles import boot
+from tests.support.roles import boot, host
 
 PATIENCE_S = 10.0
 
@@ -27,10 +28,11 @@ class Disk:
     def __init__(self, directory: Path) -> None:
         self.faults: list[BaseException] = []
         self.kept: list[int] = []
-        self.store = SnapshotStore(boot(Role.REPLICA, storage=str(directory)), FailStop(self.faults.append))
+        self.store = SnapshotStore(boot(Role.REPLICA, storage=str(directory)), host(), FailStop(self.faults.append))
         self.works = threading.Event()
         self.works.set()
         files = self.store._files
+        assert isinstance(files, SnapshotFiles)
         self._write, self._set_all_aside = files.write, files.set_all_aside
         files.write = self.write  # type: ignore[method-assign]
         files.set_all_aside = self.set_all_aside  # type: ignore[method-assign]

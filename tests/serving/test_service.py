@@ -518,17 +518,6 @@ def test_snapshots_of_a_diverged_state_are_discarded() -> None:
     assert cluster.clients[0].call(turns, "give") == 1
 
 
-def test_the_log_stays_short_though_no_snapshot_can_be_taken() -> None:
-    cluster = Cluster(Config(truncate_slots=10, max_log_bytes=40_000, max_frame_bytes=64 << 10))
-    client = cluster.client()
-    turns, register = client.create(Turns), client.create(Register)
-    client.call(turns, "spoil")
-    for _ in range(30):
-        client.call(register, "append", "x" * 3_000)
-        cluster.run(0.2)
-    assert cluster.leader.service.replica.learner.log_bytes < 30_000
-
-
 # Time and leases.
 
 

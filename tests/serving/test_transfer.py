@@ -170,7 +170,7 @@ def test_chunks_beyond_the_announced_size_are_ignored() -> None:
 # The schedule of a replica's snapshots to its disk.
 
 
-SCHEDULED = Config(storage="/data", snapshot_log_bytes=1000)
+SCHEDULED = Config(snapshot_log_bytes=1000)
 EMPTY = Learner()
 
 
@@ -227,7 +227,7 @@ def test_a_snapshot_is_due_after_many_small_slots(monkeypatch: pytest.MonkeyPatc
 def test_a_snapshot_is_due_before_the_log_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full log accepts no slots, and only snapshots let it be truncated, so it would stay full."""
     monkeypatch.setattr(transfer, "_LOG_SLOTS", 10)
-    config = Config(storage="/data", snapshot_log_bytes=1000, max_log_bytes=8000)
+    config = Config(snapshot_log_bytes=1000, max_log_bytes=8000)
     schedule = SnapshotSchedule(config)
     schedule.found(5, 100_000)
     schedule.logged(50, 1999)
@@ -244,7 +244,7 @@ def test_a_snapshot_is_due_before_the_log_is_full(monkeypatch: pytest.MonkeyPatc
 
 def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
     """Otherwise a log that fills up meanwhile would stay full."""
-    config = Config(storage="/data", snapshot_log_bytes=1000, max_log_bytes=8000)
+    config = Config(snapshot_log_bytes=1000, max_log_bytes=8000)
     schedule = SnapshotSchedule(config)
     one = follower(applied_slot=20)
     for slot in range(20):

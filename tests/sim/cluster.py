@@ -38,15 +38,6 @@ class FaultTolerance:
     def __init__(self, cluster: Cluster[Any]) -> None:
         self._cluster = cluster
 
-    def may_crash(self, host: Host) -> bool:
-        """Whether the process of a member may die."""
-        cluster = self._cluster
-        if cluster.scenario.durable:
-            return True
-        if host in cluster.acceptor_hosts:
-            return self.may_wipe(host)
-        return any(self._can_go_on(i, ()) for i, shell in cluster.replicas.items() if shell.host is not host)
-
     def may_wipe(self, host: Host) -> bool:
         """Whether the memory and the disk of a host may be lost."""
         cluster = self._cluster
@@ -77,17 +68,11 @@ class FaultTolerance:
     def _can_go_on(self, index: int, lost: Iterable[Member]) -> bool:
         """Whether a replica could learn every decided slot without the other replicas.
 
-        With disks, even if all members crash now.
+        That must hold even if all members crash now.
         """
         cluster = self._cluster
-        if cluster.scenario.durable:
-            saved = cluster.snapshot_disks[index].newest
-            next_slot, view = (0, cluster.view) if saved is None else (saved.slot, saved.view)
-        else:
-            shell = cluster.replicas[index]
-            if shell.host.state is HostState.DOWN or not cluster.is_present(shell):
-                return False
-            next_slot, view = shell.replica.learner.next_slot, shell.replica.view
+        saved = cluster.snapshot_disks[index].newest
+        next_slot, view = (0, cluster.view) if saved is None else (saved.slot, saved.view)
         if next_slot < cluster.watch.truncation.below:
             return False
         present = {acceptor.me for i, acceptor in cluster.acceptors.items() if self._is_kept(i)}.difference(lost)
@@ -98,7 +83,8 @@ class FaultTolerance:
         cluster = self._cluster
         if index not in cluster.acceptors:
             return False
-        return cluster.acceptor_hosts[index].state is not HostState.DOWN or cluster.acceptor_disks[index].remembers
+        is_running = cluster.acceptor_hosts[index].state is not HostState.DOWN
+        return (is_running and cluster.scenario.is_synced) or cluster.acceptor_disks[index].remembers
 
 
 class AnyMember(Protocol):
@@ -171,7 +157,6 @@ class Cluster(ABC, Generic[R]):
             tuple(range(config.replicas)),
         )
         self.watch = Watch(self.view)
-        self.watch.disks.has_disks = scenario.durable
         #: The size last requested.
         self.size = Size(config.acceptors, config.replicas)
         #: The slot of the command that requested it.
@@ -252,7 +237,8 @@ class Cluster(ABC, Generic[R]):
         return self.replica_hosts[0].name if leader is None else leader.host.name
 
     def may_crash(self, host: Host) -> bool:
-        return self._tolerance.may_crash(host)
+        """Any process may die at any time, since its data stay."""
+        return True
 
     def may_wipe(self, host: Host) -> bool:
         return self._tolerance.may_wipe(host)
@@ -320,7 +306,7 @@ class Cluster(ABC, Generic[R]):
             return f"the view is {view}, but {', '.join(map(str, living))} and {self.size.replicas} replicas are wanted"
         for shell in self.replicas.values():
             learner, config = shell.replica.learner, self.scenario.config
-            not_yet_saved = config.snapshot_log_bytes // _LEAST_VALUE_BYTES if config.storage else 0
+            not_yet_saved = config.snapshot_log_bytes // _LEAST_VALUE_BYTES
             if learner.next_slot - learner.first_slot > config.truncate_slots + not_yet_saved:
                 return f"{shell.me} keeps slots {learner.first_slot} to {learner.next_slot}"
         return ""
@@ -342,7 +328,7 @@ class Cluster(ABC, Generic[R]):
         if any(shell.host.state is not HostState.UP or not self.is_present(shell) for shell in needed):
             return
         standings = [(shell.replica.view, shell.durable_slot) for shell in needed]
-        if not is_reached(size, self.resized_slot, standings, self.scenario.config):
+        if not is_reached(size, self.resized_slot, standings):
             return
         self.watch.disks.check_ended(needed[0].replica.view)
         former = [self.acceptor_hosts[index] for index in self.acceptors if index >= size.acceptors]

@@ -237,32 +237,35 @@ class AcceptorDisk(Protocol):
         """Damage the data. Only while the host is down."""
 
 
-class Memory:
-    """Records in memory: they count as durable at once, and are lost with the process."""
-
-    remembers = False
+class UnsyncedDisk:
+    """Records that are written at once and never synced: they survive the process, and are lost with the node."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
+        self._journal: _UnsyncedJournal | None = None
+
+    @property
+    def remembers(self) -> bool:
+        return self._journal is not None
 
     def open(self, fresh: Member, broken: Callable[[], None]) -> Journal:
-        return _MemoryJournal(fresh, self._watch)
+        self._journal = self._journal or _UnsyncedJournal(fresh, self._watch)
+        return self._journal
 
     def wipe(self) -> None:
-        """Do nothing."""
+        self._journal = None
 
-    def damage(self) -> None:
-        """Do nothing."""
+    damage = wipe
 
 
-class _MemoryJournal:
-    records: Sequence[Record] = ()
-
+class _UnsyncedJournal:
     def __init__(self, me: Member, watch: Watch) -> None:
         self.me = me
+        self.records: Sequence[Record] = ()
         self._watch = watch
 
     def submit(self, records: list[Record], release: Callable[[], None]) -> None:
+        self.records = (*self.records, *records)
         for record in records:
             self._watch.became_durable(self.me, record)
         release()

@@ -5,18 +5,15 @@ Clients with threads, a gateway, registries, replicas and acceptors, each in a p
 
 from __future__ import annotations
 
-import shutil
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
 
 from concoord_ray.client.calls import is_refused_as, unpack
 from concoord_ray.client.session import Ending, Failed
-from concoord_ray.config import Config
 from concoord_ray.errors import SessionExpired, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
@@ -27,7 +24,7 @@ from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.locks_workload import LockScripts
-from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, ReplicaFiles
+from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk, ReplicaFiles
 from tests.sim.network import size_and_checksum
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
@@ -35,11 +32,15 @@ from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.workload import Record, Scripts, Thread
 
+#: The share of the writes to a journal that fail during the storm.
+_FULL_DISK_PROBABILITY = 0.005
+
 
 class FullStack(Cluster[Life]):
     """A cluster with clients. Implements ``workload.Environment`` and ``members.Ray``."""
 
     def __init__(self, scenario: Scenario, *, full_trace: bool = False) -> None:
+        self._disks: dict[str, NodeDisk] = {}
         super().__init__(scenario, full_trace=full_trace)
         self._tcp = Tcp(
             self.scheduler, self.world.trace, scenario.network, scenario.window_bytes,
@@ -58,6 +59,7 @@ class FullStack(Cluster[Life]):
         self._elsewhere = self.world.host("elsewhere")
         for host in self.world.hosts.values():
             host.on_crash(partial(self._tcp.process_died, host))
+        self._disk_rng = self.scheduler.stream("full disks")
         self._ray_rng = self.scheduler.stream("ray")
         self._remote = RemoteCalls(self._ray_rng)
         self._registries: dict[int, Life] = {}
@@ -95,10 +97,6 @@ class FullStack(Cluster[Life]):
         others = (*self._registry_hosts, *self._client_hosts, *self._gateway_hosts, self._elsewhere)
         return (*super().hosts(), *others)
 
-    def may_crash(self, host: Host) -> bool:
-        is_member = host in self.acceptor_hosts or host in self.replica_hosts
-        return super().may_crash(host) if is_member else True
-
     def restart(self, host: Host) -> None:
         if host in self.acceptor_hosts or host in self.replica_hosts:
             super().restart(host)
@@ -124,7 +122,7 @@ class FullStack(Cluster[Life]):
         index, there = hosts.index(host), self._elsewhere
         hosts[index], self._elsewhere = there, host
         there.restart()
-        shutil.rmtree(self._storage_of(there), ignore_errors=True)
+        self._node_disk(there).lose()
         if hosts is self.acceptor_hosts:
             self.acceptor_disks[index] = self.disk_of(there)
             self.start_acceptor(index, self.acceptors[index].me)
@@ -140,10 +138,10 @@ class FullStack(Cluster[Life]):
         return shell.has_begun
 
     def disk_of(self, host: Host) -> Any:
-        return AcceptorFiles(self._storage_of(host))
+        return AcceptorFiles(self._node_disk(host))
 
     def snapshot_disk_of(self, host: Host) -> Any:
-        return ReplicaFiles(self._storage_of(host), self.view)
+        return ReplicaFiles(self._node_disk(host), self.view)
 
     def start_acceptor(self, index: int, former: Member) -> None:
         is_first, host = index not in self.acceptors, self.acceptor_hosts[index]
@@ -160,7 +158,27 @@ class FullStack(Cluster[Life]):
         self._remote.use(gateway)
 
     def _start_member(self, host: Host, member: Member) -> Life:
-        return Life(self._new_process(host, member), self._config_of(host), self, is_restarted=host.run_id > 0)
+        process, disk = self._new_process(host, member), self._node_disk(host)
+        process.fills_disk = partial(self._fills_disk, host)
+        config = msgspec.structs.replace(self.scenario.config, storage=disk.storage)
+        return Life(process, config, self, is_restarted=host.run_id > 0, scratch=disk.scratch)
+
+    def _fills_disk(self, host: Host) -> bool:
+        """Decide whether an acceptor's disk is full now. Its data count as lost until it has written them again."""
+        is_storm = not self.scenario.is_calm and self.scheduler.now_s < self.scenario.faults.storm_s
+        if not is_storm or self._disk_rng.random() >= _FULL_DISK_PROBABILITY or not self.may_wipe(host):
+            return False
+        self.world.trace.log(host.name, "the disk is full")
+        self.watch.counts["full disks"] += 1
+        self.lost_at_s[self.acceptor_hosts.index(host)] = self.scheduler.now_s
+        if self._disk_rng.random() < 0.5:  # The process dies before that.
+            run_id = host.run_id
+            self.scheduler.after(0.05, lambda: self._kill(host, run_id))
+        return True
+
+    def _kill(self, host: Host, run_id: int) -> None:
+        if host.state is HostState.UP and host.run_id == run_id:
+            self._stop(host)
 
     def _new_process(self, host: Host, member: Member) -> Process:
         process = Process(host, self._tcp, self.watch, member, self.scenario.lag_s)
@@ -168,13 +186,12 @@ class FullStack(Cluster[Life]):
         self._processes.append(process)
         return process
 
-    def _storage_of(self, host: Host) -> Path:
-        """Return the directory of a machine's own disk."""
-        return (self.root or Path()) / host.name
-
-    def _config_of(self, host: Host) -> Config:
-        storage = str(self._storage_of(host)) if self.root is not None else ""
-        return msgspec.structs.replace(self.scenario.config, storage=storage)
+    def _node_disk(self, host: Host) -> NodeDisk:
+        if host.name not in self._disks:
+            assert self.root is not None
+            rng = self.scheduler.stream(f"power/{host.name}")
+            self._disks[host.name] = NodeDisk(self.root / host.name, rng, is_synced=self.scenario.is_synced)
+        return self._disks[host.name]
 
     def _process_ends(self, member: Member, error: BaseException) -> NoReturn:
         """End a process that must not go on; in place of ``roles.participant.exit_broken``."""

@@ -219,10 +219,7 @@ class PromisesNeverFall:
 
 
 class AnswersAreDurable:
-    """The records behind an acceptor's answer are on disk before it leaves, and are still there after a restart.
-
-    An acceptor without a disk never restarts as the same member.
-    """
+    """The records behind an acceptor's answer are on disk before it leaves, and are still there after a restart."""
 
     def __init__(self) -> None:
         self._promised: dict[tuple[Member, int], Ballot] = {}
@@ -315,7 +312,7 @@ class TruncatedIsApplied:
 
 
 class HistoryIsOnDisk:
-    """With disks, all members may crash at once: no step destroys the last copy of the history.
+    """All members may crash at once: no step destroys the last copy of the history.
 
     The log is dropped, the next view change begins and removed members are ended only once snapshots on disk cover what
     was before. A disk that has held a snapshot counts, even if it was lost since: that is a failure outside the
@@ -326,7 +323,6 @@ class HistoryIsOnDisk:
         self._epochs = epochs
         #: The slot of the newest snapshot that each replica index ever had on disk.
         self._saved: dict[int, int] = {}
-        self.has_disks = False
 
     def saved(self, by: Member, slot: int) -> None:
         """Record that a replica's disk holds the effects of every slot below this one."""
@@ -335,17 +331,17 @@ class HistoryIsOnDisk:
     def check_dropped(self, by: Member, truncated: Truncated) -> None:
         first = self._epochs.at(truncated.below).epoch
         views = [view for view in self._epochs.views if view.epoch >= first]
-        if self.has_disks and not any(self._holding(v, truncated.below) >= min(2, len(v.replicas)) for v in views):
+        if not any(self._holding(v, truncated.below) >= min(2, len(v.replicas)) for v in views):
             raise Broken(self, f"{by} dropped the slots below {truncated.below}, and disks are at {self._saved}")
 
     def check_proposed(self, by: Member, following: View) -> None:
         view = self._epochs.view(following.epoch - 1)
-        if self.has_disks and view is not None and view.epoch > 0 and not self._holding(view, view.first_slot):
+        if view is not None and view.epoch > 0 and not self._holding(view, view.first_slot):
             raise Broken(self, f"{by} proposed {following}, and no disk has a snapshot up to {view}: {self._saved}")
 
     def check_ended(self, view: View) -> None:
         """Check that members outside of this view may be ended."""
-        if self.has_disks and self._holding(view, view.first_slot) < min(2, len(view.replicas)):
+        if self._holding(view, view.first_slot) < min(2, len(view.replicas)):
             raise Broken(self, f"members are ended, and too few disks have a snapshot up to {view}: {self._saved}")
 
     def _holding(self, view: View, slot: int) -> int:

@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
+import random
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -16,6 +19,8 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.disk.scratch import JOURNAL_NAME, Journal, ScratchSnapshots
+from concoord_ray.disk.scratch import _write_frame as real_write_frame
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
@@ -83,9 +88,6 @@ class _AcceptorOutputs(Outputs):
     def take(self) -> Outputs:
         process = Process.current
         process.watch.acceptor_stepped(process.member, self.persist)
-        if not process.has_storage:  # Memory is as durable as the acceptor's incarnation.
-            for record in self.persist:
-                process.watch.became_durable(process.member, record)
         return super().take()
 
 
@@ -159,6 +161,52 @@ class WatchedSnapshots(SnapshotFiles):
         if not self._is_closed:
             self._is_closed = True
             super().close()
+
+
+class WatchedJournal(Journal):
+    """The file of an acceptor without ``storage=``."""
+
+    def __init__(self, *arguments: Any, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        Process.current.at_exit.append(self.die)
+
+    def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
+        super().append(records, everything)
+        for record in records:  # Also after a fault: then the acceptor must not come back as the same member.
+            Process.current.watch.became_durable(Process.current.member, record)
+
+    def die(self) -> None:
+        """End in the middle of a write, every other time."""
+        if self._descriptor >= 0 and self._size_bytes % 2:
+            real_write_frame(self._descriptor, self._size_bytes, bytes(30))
+            os.ftruncate(self._descriptor, self._size_bytes + self._size_bytes % 50)
+        self.close()
+
+
+def _write_frame(descriptor: int, offset: int, content: bytes) -> int:
+    if Process.current.fills_disk():
+        os.write(descriptor, bytes(3))
+        raise OSError(errno.ENOSPC, "No space left on device")
+    return real_write_frame(descriptor, offset, content)
+
+
+class WatchedScratchSnapshots(ScratchSnapshots):
+    """The files of a replica without ``storage=``."""
+
+    def __init__(self, *arguments: Any, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        Process.current.at_exit.append(self.close)
+
+    def begin(self) -> tuple[int, bytes] | None:
+        found = super().begin()
+        if found is not None:
+            Process.current.watch.disks.saved(Process.current.member, found[0])
+            Process.current.watch.counts["restarts from disk"] += 1
+        return found
+
+    def write(self, slot: int, data: bytes | ChunkedBytes) -> None:
+        super().write(slot, data)
+        Process.current.watch.disks.saved(Process.current.member, slot)
 
 
 class _ReplicaOutputs(Outputs):
@@ -302,6 +350,9 @@ WATCHED: dict[Any, Any] = {
     Acceptor: WatchedAcceptor,
     DurableStorage: WatchedStorage,
     SnapshotFiles: WatchedSnapshots,
+    Journal: WatchedJournal,
+    real_write_frame: _write_frame,
+    ScratchSnapshots: WatchedScratchSnapshots,
     Replica: WatchedReplica,
     StateMachine: WatchedMachine,
     Calls: WatchedCalls,
@@ -363,13 +414,12 @@ class Discovery:
 class Life:
     """One life of a member: the process, and its role once that has started. Stands for the Ray actor."""
 
-    def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool) -> None:
+    def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool, scratch: Path) -> None:
         self.process = process
-        process.has_storage = bool(config.storage)
         self.host = process.host
         self.role: Any = None
         self.begun = asyncio.Event()
-        place = HostInfo(self.host.name, self.host.name, self.host.run_id, is_restarted)
+        place = HostInfo(self.host.name, self.host.name, self.host.run_id, is_restarted, str(scratch))
         make = _ROLES[process.member.role]
         process.spawn(self._begin(lambda: make(boot_of(process.member, config), place, Discovery(ray)), config))
 
@@ -413,20 +463,49 @@ class Life:
                 self.begun.set()
 
 
+class NodeDisk:
+    """The disk of one machine. Its members' data are in ``storage``, or unsynced in ``scratch``."""
+
+    def __init__(self, root: Path, rng: random.Random, *, is_synced: bool) -> None:
+        self.root = root
+        self.storage = str(root) if is_synced else ""
+        self._rng = rng
+        self._boots = 0
+
+    @property
+    def scratch(self) -> Path:
+        """The directory for unsynced data, which is named after Ray's id of the node."""
+        return self.root / f"node-{self._boots}"
+
+    def members(self) -> list[Path]:
+        """Return the directories that a member would use which starts now."""
+        return sorted(self.root.glob("*/*/*") if self.storage else self.scratch.glob("*/*"))
+
+    def lose(self) -> None:
+        """Lose the disk. Unsynced data need only a power failure for that: a part of each file is left."""
+        if self.storage:
+            shutil.rmtree(self.root, ignore_errors=True)
+            return
+        for path in sorted(path for directory in self.members() for path in directory.iterdir()):
+            os.truncate(path, int(self._rng.random() * path.stat().st_size))
+        self._boots += 1
+
+
 class AcceptorFiles:
     """The disk of an acceptor's machine. Damage is always detected here; ``real_disk`` has the other cases."""
 
-    def __init__(self, root: Path) -> None:
-        self._root = root
+    def __init__(self, disk: NodeDisk) -> None:
+        self._disk = disk
 
     @property
     def remembers(self) -> bool:
         """Whether the acceptor will restart with the same identity."""
-        return any(self._root.glob(f"*/*/*/{FILE_NAME}"))
+        paths = [directory / name for directory in self._disk.members() for name in (FILE_NAME, JOURNAL_NAME)]
+        return any(path.exists() and path.stat().st_size > 0 for path in paths)
 
     def wipe(self) -> None:
         """Lose everything."""
-        shutil.rmtree(self._root, ignore_errors=True)
+        self._disk.lose()
 
     damage = wipe
 
@@ -434,8 +513,8 @@ class AcceptorFiles:
 class ReplicaFiles:
     """The disk of a replica's machine."""
 
-    def __init__(self, root: Path, first_view: View) -> None:
-        self._root = root
+    def __init__(self, disk: NodeDisk, first_view: View) -> None:
+        self._disk = disk
         self._first_view = first_view
 
     @property
@@ -449,7 +528,7 @@ class ReplicaFiles:
 
     def wipe(self) -> None:
         """Lose everything."""
-        shutil.rmtree(self._root, ignore_errors=True)
+        self._disk.lose()
 
     def damage(self) -> None:
         """Damage the newest snapshot."""
@@ -459,4 +538,4 @@ class ReplicaFiles:
             path.write_bytes(data)
 
     def _newest_first(self) -> list[Path]:
-        return [path for directory in self._root.glob("*/*/*") for path in newest_first(directory)]
+        return [path for directory in self._disk.members() for path in newest_first(directory)]

@@ -9,6 +9,7 @@ Here are the mistakes in Paxos; ``state_machine_mutants`` and ``storage_mutants`
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -17,9 +18,10 @@ from unittest.mock import PropertyMock, patch
 
 import msgspec
 
+from concoord_ray.disk.scratch import Journal
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
-from concoord_ray.paxos.log import Learner, Truncation
+from concoord_ray.paxos.log import NEVER, Learner, Truncation
 from concoord_ray.paxos.membership import ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
@@ -27,6 +29,7 @@ from concoord_ray.roles import participant
 from concoord_ray.serving.transfer import SnapshotSchedule
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
+from tests.sim.members import NodeDisk, WatchedJournal
 from tests.sim.scenario import Kind
 
 Patch = Callable[[], AbstractContextManager[Any]]
@@ -339,9 +342,7 @@ def _only_when_grown(original: Any) -> Any:
 
 
 def _whatever_the_disks_hold(original: Any) -> Any:
-    return lambda size, slot, standings, config: original(
-        size, slot, standings, msgspec.structs.replace(config, storage="")
-    )
+    return lambda size, slot, standings: original(size, slot, [(view, NEVER) for view, _ in standings])
 
 
 VIEWS = (
@@ -464,6 +465,38 @@ DISKS = (
         Kind.PROTOCOL,
         lambda: patch("tests.sim.cluster.is_reached", _whatever_the_disks_hold(is_reached)),
         frozenset({"HistoryIsOnDisk"}),
+        100,
+    ),
+)
+
+
+def _appends_later(original: Any) -> Any:
+    def append(self: Journal, *arguments: Any) -> None:
+        asyncio.get_running_loop().call_later(0.05, original, self, *arguments)
+
+    return append
+
+
+SCRATCH = (
+    Mutant(
+        "an acceptor answers before it has written to its journal",
+        Kind.FULL,
+        lambda: patch.object(WatchedJournal, "append", _appends_later(WatchedJournal.append)),
+        frozenset({"AnswersAreDurable"}),
+        10,
+    ),
+    Mutant(
+        "unsynced data are trusted after their node was started again",
+        Kind.FULL,
+        replacing(NodeDisk, "scratch", property(lambda self: self.root / "scratch")),
+        frozenset({"AnswersAreDurable"}),
+        50,
+    ),
+    Mutant(
+        "a journal that cannot be written is left as it is",
+        Kind.FULL,
+        replacing(Journal, "_abandon", lambda self: setattr(self, "_descriptor", -1)),
+        frozenset({"AnswersAreDurable"}),
         100,
     ),
 )

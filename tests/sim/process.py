@@ -86,8 +86,9 @@ class Process:
         self.core: Any = None
         self.executor: Any = None
         #: Period in which an object holds something that cannot be in a snapshot.
+        #: Decides whether the next write to a journal finds the disk full.
+        self.fills_disk: Callable[[], bool] = lambda: False
         self.unsaved_s = (0.0, 0.0)
-        self.has_storage = False
         #: Whether production has asked for a random number, which is its incarnation.
         self.has_begun = False
         #: Callbacks for the kernel's work when the process dies.

@@ -20,7 +20,7 @@ from concoord_ray.roles.replica import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
 from concoord_ray.serving.transfer import SnapshotSchedule, StateMessage
 from tests.sim.cluster import Cluster
-from tests.sim.disk import AcceptorDisk, Journal, Memory, ModelledDisk, Saved, SnapshotDisk
+from tests.sim.disk import AcceptorDisk, Journal, ModelledDisk, Saved, SnapshotDisk, UnsyncedDisk
 from tests.sim.host import Host, HostState
 from tests.sim.invariants import OnlySilentReplicasAreRemoved, Watch
 from tests.sim.network import Flavour, Network, Position
@@ -125,7 +125,7 @@ class SimulatedReplica:
         watch: Watch,
         view: View,
         scenario: Scenario,
-        disk: SnapshotDisk | None,
+        disk: SnapshotDisk,
         cluster: ProtocolOnly,
     ) -> None:
         self.me = me
@@ -229,12 +229,12 @@ class SimulatedReplica:
             what = f"leads with {self.replica.leader.ballot}" if self._was_leader else "leads no more"
             self._network.trace.log(str(self.me), what)
         slot = self.replica.truncation.applied_slot = self.replica.learner.next_slot
-        if self._disk is not None and self._schedule.is_due(self.replica):
+        if self._schedule.is_due(self.replica):
             self._save(Saved(slot, self.replica.view, b"as if a snapshot"), self._disk)
 
     def _restore(self) -> None:
         """Begin with the newest snapshot on the disk, if there is one."""
-        saved = None if self._disk is None else self._disk.newest
+        saved = self._disk.newest
         if saved is None:
             return
         self._watch.disks.saved(self.me, saved.slot)
@@ -295,8 +295,7 @@ class ProtocolOnly(Cluster[SimulatedReplica]):
     def make_replica(self, index: int, me: Member) -> SimulatedReplica:
         host, disk = self.replica_hosts[index], self.snapshot_disks[index]
         assert isinstance(disk, SnapshotDisk)
-        own = disk if self.scenario.durable else None
-        return SimulatedReplica(me, host, self.world.network, self.watch, self.view, self.scenario, own, self)
+        return SimulatedReplica(me, host, self.world.network, self.watch, self.view, self.scenario, disk, self)
 
     def is_present(self, shell: SimulatedReplica) -> bool:
         """Whether this life of a replica is attached to the network."""
@@ -304,8 +303,8 @@ class ProtocolOnly(Cluster[SimulatedReplica]):
         return where is not None and where.endpoint is shell
 
     def disk_of(self, host: Host) -> AcceptorDisk:
-        if not self.scenario.durable:
-            return Memory(self.watch)
+        if not self.scenario.is_synced:
+            return UnsyncedDisk(self.watch)
         if self.root is not None:
             return RealDisk(host, self.watch, self.scenario.store, self.root)
         return ModelledDisk(self.world.stores[host.name], self.watch)

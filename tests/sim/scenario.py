@@ -89,14 +89,14 @@ class Scenario:
         return rng.uniform(0, self.execute_max_s)
 
     @property
-    def durable(self) -> bool:
-        """Whether acceptors keep their records, and replicas their snapshots, on disk."""
+    def is_synced(self) -> bool:
+        """Whether the members have ``storage=``. Otherwise their data survive their processes, but not their nodes."""
         return bool(self.config.storage)
 
     @property
     def has_files(self) -> bool:
         """Whether the simulated disks are real files."""
-        return self.durable and (self.kind is Kind.STORAGE or self.kind.has_clients)
+        return self.kind is Kind.STORAGE or self.kind.has_clients
 
     @property
     def partners(self) -> tuple[tuple[str, ...], ...]:
@@ -152,13 +152,13 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
-    durable = rng.random() < 0.5
+    is_synced = rng.random() < 0.5
     calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY)
     spares = 0 if calm else rng.choice((0, 0, 1))
     return Scenario(
         seed=seed,
         kind=kind,
-        config=_whole(_config(rng, durable), rng),
+        config=_whole(_config(rng, is_synced), rng),
         network=NetworkProfile() if calm else _tcp(rng),
         store=StoreProfile() if calm else _store(rng),
         faults=FaultProfile(
@@ -170,7 +170,7 @@ def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
             **(
                 _NO_FAULTS
                 if calm
-                else {**_weights(rng, durable), "resize": 0.5 * spares, "move": rng.choice((0.0, 0.3))}
+                else {**_weights(rng, is_synced), "resize": 0.5 * spares, "move": rng.choice((0.0, 0.3))}
             ),
         ),
         clients=rng.choice((2, 2, 3)),
@@ -189,12 +189,12 @@ def _protocol(seed: int, rng: random.Random) -> Scenario:
         return _duel(seed, rng)
     if kind < 0.5:
         return _rebuilding(seed, rng)
-    durable = rng.random() < 0.5
+    is_synced = rng.random() < 0.5
     spares = rng.choice((0, 0, 1, 2))
     return Scenario(
         seed=seed,
         kind=Kind.PROTOCOL,
-        config=_config(rng, durable),
+        config=_config(rng, is_synced),
         network=_network(rng),
         store=_store(rng),
         faults=FaultProfile(
@@ -203,7 +203,7 @@ def _protocol(seed: int, rng: random.Random) -> Scenario:
             duration_min_s=0.02,
             duration_max_s=1.5,
             max_jump_s=3.0,
-            **{**_weights(rng, durable), "resize": 0.3 * spares},
+            **{**_weights(rng, is_synced), "resize": 0.3 * spares},
         ),
         clients=0,
         has_gateway=False,
@@ -219,7 +219,7 @@ def _duel(seed: int, rng: random.Random) -> Scenario:
         seed=seed,
         kind=Kind.PROTOCOL,
         config=msgspec.structs.replace(
-            _config(rng, durable=rng.random() < 0.3),
+            _config(rng, is_synced=rng.random() < 0.3),
             replicas=2,
             heartbeat_interval_s=0.05,
             election_timeout_s=0.1,
@@ -242,7 +242,8 @@ def _duel(seed: int, rng: random.Random) -> Scenario:
             **{
                 **_NO_FAULTS,
                 "pause": 1.0,
-                "crash": 0.2,
+                "crash": 0.1,
+                "wipe": 0.1,
                 "clog": 0.3,
                 "mute": 1.0,
                 "deafen": 1.0,
@@ -262,7 +263,7 @@ def _rebuilding(seed: int, rng: random.Random) -> Scenario:
         seed=seed,
         kind=Kind.PROTOCOL,
         config=msgspec.structs.replace(
-            _config(rng, durable=True),
+            _config(rng, is_synced=True),
             replicas=rng.choice((2, 3)),
             snapshot_log_bytes=rng.choice((100, 1000)),
             truncate_slots=rng.choice((3, 20)),
@@ -297,7 +298,7 @@ def _thin(seed: int, rng: random.Random) -> Scenario:
     return Scenario(
         seed=seed,
         kind=Kind.THIN,
-        config=msgspec.structs.replace(_config(rng, durable=False), max_slots_in_flight=rng.choice((1, 2, 3))),
+        config=msgspec.structs.replace(_config(rng, is_synced=False), max_slots_in_flight=rng.choice((1, 2, 3))),
         network=NetworkProfile(
             flavour=Flavour.CONNECTION,
             detect_min_s=0.02,
@@ -310,7 +311,7 @@ def _thin(seed: int, rng: random.Random) -> Scenario:
             mean_interval_s=rng.choice((1.0, 3.0)),
             duration_min_s=0.02,
             duration_max_s=0.5,
-            **{**_NO_FAULTS, "crash": 1.0, "pause": 0.5, "partition": 0.3},
+            **{**_NO_FAULTS, "wipe": 1.0, "pause": 0.5, "partition": 0.3},
         ),
         clients=0,
         has_gateway=False,
@@ -329,7 +330,7 @@ def _storage(seed: int, rng: random.Random) -> Scenario:
         seed=seed,
         kind=Kind.STORAGE,
         config=msgspec.structs.replace(
-            _config(rng, durable=True),
+            _config(rng, is_synced=True),
             acceptors=rng.choice((3, 5)),
             truncate_slots=rng.choice((5, 50, 10_000)),
         ),
@@ -356,9 +357,9 @@ def _storage(seed: int, rng: random.Random) -> Scenario:
     )  # fmt: skip
 
 
-def _config(rng: random.Random, durable: bool) -> Config:
+def _config(rng: random.Random, is_synced: bool) -> Config:
     return TunedConfig(
-        storage="on disk" if durable else "",
+        storage="on disk" if is_synced else "",
         snapshot_log_bytes=rng.choice((100, 1000, 10_000)),
         acceptors=rng.choice((3, 3, 3, 5)),
         replicas=rng.choice((2, 3, 3)),
@@ -420,7 +421,7 @@ def _store(rng: random.Random) -> StoreProfile:
     )
 
 
-def _weights(rng: random.Random, durable: bool) -> dict[str, Any]:
+def _weights(rng: random.Random, is_synced: bool) -> dict[str, Any]:
     return {
         "partition": rng.choice((0.0, 1.0)),
         "mute": rng.choice((0.0, 0.5)),
@@ -428,9 +429,9 @@ def _weights(rng: random.Random, durable: bool) -> dict[str, Any]:
         "clog": rng.choice((0.0, 0.5)),
         "pause": rng.choice((0.0, 1.0)),
         "crash": rng.choice((0.5, 2.0)),
-        "wipe": 0.2 if durable else 0.0,
-        "damage": 0.2 if durable else 0.0,
-        "blackout": rng.choice((0.0, 0.3, 1.0)) if durable else 0.0,
+        "wipe": 0.2 if is_synced else 1.0,
+        "damage": 0.2,
+        "blackout": rng.choice((0.0, 0.3, 1.0)),
         "clock_jump": rng.choice((0.0, 0.0, 0.3)),
         "wall_step": rng.choice((0.0, 0.3)),
         "clock_drift": rng.choice((0.0, 0.3)),

@@ -10,13 +10,25 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, VIEWS
+from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
 from tests.sim.storage_mutants import STORAGE
 
 JOBS = 2
-MUTANTS = (*PAXOS, *STATE_MACHINE, *THREADING, *LOCKS, *GRANTS, *QUARANTINES, *VIEWS, *DISKS, *STORAGE, *LARGE_VALUES)
+MUTANTS = (
+    *PAXOS,
+    *STATE_MACHINE,
+    *THREADING,
+    *LOCKS,
+    *GRANTS,
+    *QUARANTINES,
+    *VIEWS,
+    *DISKS,
+    *STORAGE,
+    *SCRATCH,
+    *LARGE_VALUES,
+)
 
 
 def caught(index: int) -> Outcome | None:

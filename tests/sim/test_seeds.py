@@ -79,7 +79,7 @@ def test_a_seed_gives_the_same_trace_in_every_process(kind: Kind, seeds: int) ->
 def test_scenarios_vary_in_disks_gateways_faults_network_and_sizes() -> None:
     scenarios = [draw(seed, Kind.FULL) for seed in range(200)]
     for several in (
-        {each.durable for each in scenarios},
+        {each.is_synced for each in scenarios},
         {each.has_gateway for each in scenarios},
         {each.is_calm for each in scenarios},
         {each.network.slow_probability for each in scenarios},

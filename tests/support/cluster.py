@@ -19,7 +19,7 @@ from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.serving.service import Service
-from concoord_ray.serving.transfer import Snapshot
+from concoord_ray.serving.transfer import Snapshot, SnapshotSchedule
 from tests.machine.log import calling, creation, result
 
 TICK_S = 0.02
@@ -37,6 +37,7 @@ class Node:
         self.wall_ahead_s = 0.0
         #: While True, slots are decided but not executed, as if user code took long.
         self.is_stuck = False
+        self._schedule = SnapshotSchedule(config)
         self._undone: list[tuple[int, bytes]] = []
 
     def execute(self, now_s: float) -> None:
@@ -53,7 +54,8 @@ class Node:
             self.executor.apply(slot, value)
         self._undone = []
         service.executed(self.executor.take_applied(), now_s)
-        if service.state.wants_snapshot or service.state.wants_trial:
+        is_due = self._schedule.is_due(replica) and not service.state.is_wrong and not service.state.trials.failure
+        if service.state.wants_snapshot or service.state.wants_trial or is_due:
             self._take_snapshot(now_s)
         for reading in reads:
             service.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
@@ -66,6 +68,8 @@ class Node:
             state.failed(str(error), now_s)
         else:
             state.made(Snapshot(executor.next_slot, snapshot), now_s)
+            self._schedule.found(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
+            self.service.replica.truncation.durable_slot = executor.next_slot
 
 
 class Client:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import tempfile
 import threading
 from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
@@ -43,6 +44,7 @@ class Members:
         self.config = Config(acceptors=acceptors, replicas=replicas, **settings)
         self.name = name
         self.ensemble = os.urandom(16).hex()
+        self.scratch = tempfile.TemporaryDirectory(prefix="concoord-members-")
         self._secret = os.urandom(32)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="members", daemon=True)
@@ -66,7 +68,7 @@ class Members:
         """Start a member, also in the place of one that was stopped."""
 
         async def begin() -> None:
-            place = HostInfo("127.0.0.1", "a node", os.getpid())
+            place = HostInfo("127.0.0.1", "a node", os.getpid(), scratch=self.scratch.name)
             made = self.roles[role, index] = _ROLES[role](self.boot(role, index), place, self)
             await made.start()
 
@@ -84,6 +86,7 @@ class Members:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+        self.scratch.cleanup()
 
     def directory(self) -> Directory:
         """Return the directory of all members."""
