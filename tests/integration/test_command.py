@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray import MemberStatus
 from tests.integration.members import kill_with_data
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -52,7 +51,9 @@ def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
         assert table.returncode == 0
         assert table.stdout.count("\nreplica ") == 2
         told = json.loads(command(cluster, "status", "--name", "shell", "--json").stdout)
-        kill_with_data(MemberStatus(**told["acceptors"][0]))
+        (acceptor,) = concoord.status("shell").acceptors
+        assert told["acceptors"][0]["pid"] == acceptor.pid
+        kill_with_data(acceptor)
         lost = command(cluster, "status", "--name", "shell")
         assert lost.returncode == 1
         assert "NO MAJORITY" in lost.stdout
