@@ -292,7 +292,11 @@ def manifest_of(boot: Boot, view: View) -> Manifest:
 
 def _open_journal(boot: Boot, host: HostInfo) -> Journal:
     least_bytes = _TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes
-    opened = partial(Journal, incarnation=secrets.randbits(63), least_bytes=least_bytes)
+
+    def opened(directory: Path) -> Journal:
+        # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
+        return Journal(directory, incarnation=secrets.randbits(63), least_bytes=least_bytes)
+
     return open_furthest(boot.data_directory(host.scratch), opened)
 
 

@@ -31,3 +31,17 @@ def test_all_members_restart_with_their_data(is_removed: bool) -> None:
             here.start(*member)
         assert here.client.call(increment) == 101
         assert not any(report.data_fault for report in here.directory().members)
+
+
+def test_an_acceptor_that_lost_its_journal_does_not_find_its_incarnation_in_another_directory() -> None:
+    with members() as here:
+        first = here.boot(Role.ACCEPTOR, 1).data_directory(here.scratch.name)
+        second = first.with_name(f"{first.name}.2")
+        for empty in (first, second):
+            empty.mkdir()
+        here.start(Role.ACCEPTOR, 1)
+        before = here.roles[Role.ACCEPTOR, 1].participant.me
+        here.stop(Role.ACCEPTOR, 1)
+        shutil.rmtree(second)  # The later directory was the one in use.
+        here.start(Role.ACCEPTOR, 1)
+        assert here.roles[Role.ACCEPTOR, 1].participant.me != before
