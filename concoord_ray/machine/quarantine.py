@@ -358,7 +358,7 @@ def _handles_in(command: Command) -> Iterator[int]:
             if values.plain_arguments(pickled) is not None:
                 continue
             last: tuple[Any, ...] = (None, None, None)
-            for opcode, argument, _ in pickletools.genops(pickled):
+            for opcode, argument, _ in pickletools.genops(bytes(pickled)):  # Large arguments are a memoryview.
                 if opcode.name != "MEMOIZE" and opcode.name != "FRAME":
                     last = (*last[1:], argument if type(argument) is int else opcode.name)
                     if last[1:] == ("TUPLE2", "BINPERSID") and type(last[0]) is int:

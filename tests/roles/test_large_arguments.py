@@ -9,13 +9,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Attached
 from concoord_ray.paxos.messages import Ballot, Decisions, P2a
-from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, encode_message
+from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, Resume, Verdict, decode_batch, encode_message
 from concoord_ray.protocol.messages import Leading, Read, Request
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
 from concoord_ray.runtime.methods import readonly, when
-from tests.machine.log import calling, result
+from tests.machine.log import Log, calling, refused, result
 from tests.machine.restored import RestoredLog
 from tests.support.members import Members
 
@@ -85,6 +86,25 @@ def test_a_large_call_that_waits_for_its_guard_is_in_snapshots() -> None:
     waiter.park(model, "later", weights)
     log.restore()
     assert [result(reply) for reply in writer.send(calling(model, "put", weights))] == [None, len(weights)]
+
+
+def test_a_large_call_that_is_kept_by_a_quarantine_runs_when_its_object_resumes() -> None:
+    log, weights = Log(), np.arange(100_000.0)
+    client = log.open()
+    model = client.create(Model)
+    machine = log.machines[0]
+    slot = machine.next_slot
+    verdict = Verdict((model,), "put", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
+    kept = encode_message(Batch(log.time_ns, log.time_ns, (client.entry(calling(model, "put", weights)),)))
+    machine.apply_batch(slot, decode_batch(kept), [verdict])
+    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), verdicts=(verdict,)))
+    assert refused(client.only(machine.take_applied().replies)) == "OutcomeUnknown"
+    restored = StateMachine("here")
+    restored.restore(machine.snapshot())
+    for each in (machine, restored):
+        each.apply_batch(slot + 2, Batch(log.time_ns, log.time_ns, (client.again(99, Resume(model)),)))
+        ((_, instance),) = each.state.objects.instances()
+        assert (instance.weights == weights + 1).all()
 
 
 def test_the_state_machine_copies_an_array_once() -> None:
