@@ -71,11 +71,12 @@ def sweep(session: Path, dead_nodes: Collection[str]) -> None:
     These are the ``dead_nodes`` of this Ray session, and all nodes of the sessions beside it in which no raylet
     listens.
     """
-    for scratch in session.parent.glob(
-        f"session_2*/{scratch_of(session, '*').name}"
-    ):  # Not the link ``session_latest``.
+    for scratch in session.parent.glob("session_2*/concoord-*"):  # Not the link ``session_latest``.
+        node_id = scratch.name.rpartition("-")[2]
+        if scratch != scratch_of(scratch.parent, node_id):  # It is another machine's, whose raylet cannot be probed.
+            continue
         with contextlib.suppress(OSError):  # It is another user's, or another member has just deleted it.
-            has_ended = scratch.name.rpartition("-")[2] in dead_nodes or not _has_raylet(scratch.parent)
+            has_ended = node_id in dead_nodes or not _has_raylet(scratch.parent)
             if has_ended and not any(is_locked(lock.parent) for lock in scratch.glob(f"*/*/{LOCK_NAME}")):
                 shutil.rmtree(scratch)
 

@@ -195,6 +195,9 @@ def test_only_the_data_of_ended_nodes_are_swept() -> None:
         voters = {node: Voter(scratch_of(session, node) / "run/member-0") for node, session in nodes.items()}
         for node in ("alive", "dead", "before"):
             voters[node].journal.close()
+        elsewhere = ended / scratch_of(ended, "2-abc").name  # Of the machine "HOST-2", which shares the directory.
+        elsewhere.mkdir()
         sweep(own, {"dead"})
+        assert elsewhere.exists()
         assert {node for node, voter in voters.items() if voter.journal.directory.exists()} == {"alive", "lingering"}
         voters["lingering"].journal.close()
