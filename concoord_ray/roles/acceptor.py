@@ -35,7 +35,7 @@ from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)
 
-#: The journal is written anew after about so many truncations of the log: each time, the remaining votes are copied.
+#: The journal is rewritten after about this many truncations of the log. Each rewrite copies the remaining votes.
 _TRUNCATIONS_PER_REWRITE = 4
 
 
@@ -44,7 +44,7 @@ class AcceptorRole(ParticipantOwner):
 
     def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
-        #: With storage, nothing is answered until a restart of the ensemble would find it by these data.
+        #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
         self._lacks_manifest = isinstance(self._data, DurableStorage) and not self._data.has_manifest
         self.participant = Participant(
             boot, host, discovery, self, tick_interval_s=boot.config.disk_retry_s, incarnation=self._data.incarnation
@@ -56,7 +56,10 @@ class AcceptorRole(ParticipantOwner):
         self._joining: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Listen at once, and vote in views that name this incarnation. An error releases the data for a retry."""
+        """Load the acceptor's data, start listening, and vote in the views that name this incarnation.
+
+        If the start fails, the data directory is unlocked, so that another attempt can use it.
+        """
         loop = asyncio.get_running_loop()
         try:
             self._core.restore(self._data.load())
@@ -164,12 +167,12 @@ _INLINE_AFTER_COMMITS = 16
 
 
 class GroupCommit:
-    """Makes everything that arrives during one commit durable with the next, on a thread of its own.
+    """Writes records to disk on its own thread. All records that arrive during one commit go into the next.
 
     While the disk is quick, commits run on the event loop instead, because two switches between threads take half as
-    long as an fsync. ``release``, which sends what the records say, is called on the loop **in the order of submission,
-    after all records up to its own are durable** (Rule P2). After the first error ``failed`` is called once, and
-    nothing is released any more.
+    long as an fsync. Each submission has a ``release`` callback, which sends the messages that depend on its records.
+    It is called on the loop **in the order of submission, after all records up to its own are durable** (Rule P2).
+    After the first error ``failed`` is called once, and nothing is released any more.
 
     Callers must bound what they submit: an acceptor gets no more than the slots that a leader may have in flight.
     """
@@ -247,7 +250,7 @@ class GroupCommit:
         return time.monotonic() - began_s
 
     def _next_group(self) -> tuple[list[_Submission], bool]:
-        """Wait for submissions, and return all that have come since the last commit, and whether they are the last."""
+        """Wait for submissions. Return all that are queued, and whether ``close`` has ended the queue."""
         group = []
         submission = self._queue.get()
         while submission is not None:
@@ -278,7 +281,7 @@ class GroupCommit:
 
 
 def _summary(record: Record) -> str:
-    """Describe a record for the log. The value is left out, because it may be long."""
+    """Describe a record for a log message. The value is left out, because it may be long."""
     if isinstance(record, Accepted):
         return f"accepted slot {record.pvalue.slot} in ballot {record.pvalue.ballot}"
     return str(record)
@@ -301,7 +304,7 @@ def _open_journal(boot: Boot, host: HostInfo) -> Journal:
 
 
 def _open_storage(boot: Boot) -> DurableStorage:
-    """Open the acceptor's data. If they are corrupt, set them aside, and begin as a new acceptor."""
+    """Open the acceptor's database. If it is corrupt, rename its directory, and start as a new acceptor."""
 
     def opened(directory: Path) -> DurableStorage:
         return DurableStorage.open(

@@ -25,7 +25,10 @@ from concoord_ray.protocol.commands import Quarantine
 
 
 class Boot(msgspec.Struct, frozen=True):
-    """A role's start parameters: an actor's constructor argument, so small that Ray keeps it inline for restarts."""
+    """The parameters with which a member starts.
+
+    They are the argument of the actor's constructor, and are small enough for Ray to keep them inline for restarts.
+    """
 
     name: str
     ensemble: str
@@ -72,7 +75,9 @@ def gateway_index(node_id: str) -> int:
 
 
 class Discovery(Protocol):
-    """Finds members without a connection to them. ``cluster.actors`` implements it over Ray.
+    """Looks up the first view and the registries, for a process that has no connection to any member yet.
+
+    ``cluster.actors`` implements this protocol with Ray.
 
     Clients that cannot ask Ray use ``client.Hints``.
     """
@@ -102,16 +107,18 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     durable_slot: int = 0
     #: Replicas: the fault at which their executor waits; else empty.
     stopped: str = ""
-    #: Replicas: the quarantined objects. Registries are not told them.
+    #: Replicas: the quarantined objects. Reports to the registries leave this field empty.
     quarantined: tuple[Quarantine, ...] = ()
-    #: Replicas: the reason why their state cannot be in a snapshot, else empty; and the slot of the last attempt.
+    #: Replicas: why the last attempt to take a snapshot failed (empty if it succeeded), and that attempt's slot.
     unsaved: str = ""
     tried_slot: int = 0
-    #: Replicas: a warning if their node is short of memory for their state; else empty. Registries are not told it.
+    #: Replicas: a warning if their node is short of memory for their state; else empty. Reports to the registries leave
+    #: this field empty.
     memory_warning: str = ""
     #: Acceptors: they have dropped their votes for the slots below this one.
     dropped_below: int = 0
-    #: Members without ``storage=``: why their data are only in memory at the moment; else empty.
+    #: Members without ``storage=``: why the member's files (``disk.scratch``) are missing or cannot be written. Empty
+    #: while the files are in order.
     data_fault: str = ""
 
 
@@ -161,16 +168,18 @@ class _PushPeriod:
 
 
 class DirectoryCache:
-    """One process's merged view of what all registries have pushed. ``directory`` has the last report for each index.
+    """Merges the directories that the registries push to this process.
 
-    **A member is forgotten** if no registry has named it for ``forget_after_s``, while at least one pushed all that
-    time without a gap of ``silent_after_s``. By then every running member that can reach that registry has reported to
-    it. The time starts anew for a registry that has started or restarted, was paused, or was cut off from us; and while
-    all registries are away, nobody is forgotten.
+    The attribute ``directory`` has the latest report for each role and index.
+
+    **A member is forgotten** if no registry has listed it for ``forget_after_s``, and at least one registry kept
+    pushing during all that time, with no gap above ``silent_after_s``. By then every running member that can reach that
+    registry has reported to it. The period starts again when a registry starts, restarts, or comes back after a pause
+    or a lost connection. So no member is forgotten while all registries are away.
 
     **Never forgotten** are members that are connected to us; members that the newest view names (acceptors by
-    incarnation, replicas by index); and the newest registry of each position, by which a forked child finds the rest. A
-    member that was forgotten wrongly returns as soon as a registry names it.
+    incarnation, replicas by index); and the newest registry of each position, through which a forked client process
+    finds the other members. A member that was forgotten wrongly returns as soon as a registry names it.
     """
 
     def __init__(self, silent_after_s: float, forget_after_s: float) -> None:

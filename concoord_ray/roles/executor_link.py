@@ -41,7 +41,10 @@ Receiver = Callable[["ExecutorLink", "ExecutorResponse | None"], None]
 
 
 class ExecutorLink:
-    """The replica's connection to one executor process, which is started by ``spawn``, or by another's ``fork``."""
+    """The replica's connection to one executor process.
+
+    The process is started either by ``spawn``, or by calling ``fork`` on the link to another executor process.
+    """
 
     def __init__(self, receiver: Receiver) -> None:
         #: For a forked process, 0 until the response ``Forked`` has arrived.
@@ -74,14 +77,17 @@ class ExecutorLink:
         self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config, boot.generation)))
 
     def fork(self) -> ExecutorLink:
-        """Ask this process, which must be idle, for a copy of itself. It responds with ``Forked``."""
+        """Ask the executor process, which must be idle, to fork. Return the link to the new process.
+
+        The original process responds with ``Forked``.
+        """
         copy = ExecutorLink(self._receiver)
         with copy._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
             socket.send_fds(self._socket, [frames(encode_message(Fork()))], [copy._other_end.fileno(), copy._file])
         return copy
 
     def send(self, request: ExecutorRequest) -> None:
-        """Send a request to this process, which must be idle."""
+        """Send a request to the executor process, which must be idle."""
         if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
             # Without reads, the rest of a job is small enough for one frame.
             head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
@@ -98,12 +104,12 @@ class ExecutorLink:
             self._loop.add_writer(self._socket.fileno(), self._write)
 
     def stream(self, requests: Iterator[ExecutorRequest]) -> None:
-        """Send requests to this process, which must be idle, as fast as it reads them."""
+        """Send requests to the executor process, which must be idle, as fast as it reads them."""
         self._stream = requests
         self._loop.add_writer(self._socket.fileno(), self._write)
 
     def position(self) -> Position:
-        """Return the user code that the process runs, or died in."""
+        """Read the process's marker, which says what user code it is running, or was running when it died."""
         return position_in(os.pread(self._file, SIZE_BYTES, 0))
 
     def memory_use(self) -> MemoryUse | None:
@@ -168,7 +174,10 @@ class ExecutorLink:
 
 
 def _marker_file() -> int:
-    """Return a nameless file with room for a marker. A crash report is appended behind that."""
+    """Create an anonymous file for an executor's marker (``protocol.marker``), and return its descriptor.
+
+    If the executor crashes, ``faulthandler`` writes its report after the marker.
+    """
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create("concoord-marker")
     else:

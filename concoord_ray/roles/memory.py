@@ -14,9 +14,10 @@ import os
 import re
 from typing import NamedTuple
 
-#: Code that has taken less than this is never stopped.
+#: User code that has allocated less memory than this is never stopped.
 _HARMLESS_BYTES = 128 << 20
-#: No code is stopped while this much is left. It is more than several executors can take between two measurements.
+#: No user code is stopped while the node has this much memory left. Several executors together cannot allocate this
+#: much between two measurements.
 _PLENTY_BYTES = 2 << 30
 #: If less than this was left before the code ran, then the code is not what has filled the node.
 _SCARCE_BYTES = 512 << 20
@@ -26,7 +27,8 @@ _SNAPSHOT_FACTOR = 2
 _PROC = "/proc"
 _CGROUP = "/sys/fs/cgroup"
 _FILE_BYTES = 1 << 15
-#: For versions 2 and 1 of cgroups: the files with limit, use and details, and the details that are only cached files.
+#: One row each for cgroups v2 and v1: the files with the memory limit, the usage and the statistics, and a pattern for
+#: the statistics that count cached files.
 _CGROUP_FILES = (
     ("memory.max", "memory.current", "memory.stat", "(?:in)?active_file"),
     ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_(?:in)?active_file"),
@@ -124,7 +126,7 @@ def _read(path: str) -> str:
 
 
 def _sum_of(names: str, text: str) -> int:
-    """Return the sum of the numbers in those lines of a text whose names match a pattern."""
+    """Add up the numbers in the "name number" lines of ``text`` whose name matches the regex ``names``."""
     return sum(map(int, re.findall(rf"\n(?:{names})\s+(\d+)", f"\n{text}")))
 
 

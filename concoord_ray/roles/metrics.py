@@ -14,7 +14,7 @@ from functools import partial
 
 from concoord_ray import errors
 
-#: The observations that a histogram keeps until the meter is emptied.
+#: The maximum number of observations that a histogram keeps between two exports.
 _MAX_OBSERVATIONS = 50_000
 _LATENCIES_S = tuple(0.000125 * 2**n for n in range(17))
 _DURATIONS_S = (0.001, 0.0025, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0)

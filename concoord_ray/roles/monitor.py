@@ -32,7 +32,7 @@ from concoord_ray.serving.service import Service, ToClient
 
 logger = logging.getLogger(__name__)
 
-#: The most commands that the line of one slot names.
+#: The maximum number of commands that are listed in the debug message about one slot.
 _NAMED_COMMANDS = 8
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
 _decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
@@ -58,7 +58,7 @@ class ReplicaMonitor:
         self._leads = False
 
     def sent(self, messages: list[ToClient]) -> None:
-        """Count the answers among messages to clients."""
+        """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
         for _, message in messages:
             if type(message) is Reply:
                 self._replies[message.outcome] += 1
@@ -68,7 +68,7 @@ class ReplicaMonitor:
                 self._meter.counts[metrics.REFUSALS, "Busy"] += 1
 
     def executed(self, service: Service, applied: Applied, now_s: float) -> None:
-        """Observe executed slots, before the service handles them."""
+        """Record the metrics and events of executed slots. Call this before ``Service.executed``."""
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(service.replica, service.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
@@ -104,7 +104,7 @@ class ReplicaMonitor:
         self._quarantined = quarantined
 
     def measure(self, service: Service | None, memory: MemoryUse | None) -> Meter:
-        """Return the meter with the present values. There is no service before the first view."""
+        """Update the meter and return it. ``service`` is None until the replica knows its first view."""
         meter = self._meter
         if service is None:
             return meter
@@ -149,7 +149,7 @@ class ReplicaMonitor:
 
 
 def _view_change(old: View, new: View) -> str:
-    """Describe a view, and name its new acceptors, which may have the index of an old one."""
+    """Describe the new view, and list its new acceptors. Their indexes alone do not show that they are new."""
     added = [f"acceptor {acceptor.index} is new" for acceptor in new.acceptors if acceptor not in old.acceptors]
     return "; ".join([str(new), *added])
 

@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 #: The exit status of a role that stopped itself.
 EXIT_BROKEN = 70
-#: After a pause of this many ticks, a process first receives what was sent meanwhile.
+#: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
 AWAY_TICKS = 5
 #: Interval of a member's reports to the registries, and of its search for registries that are not connected.
 _REPORT_INTERVAL_S = 0.5
@@ -101,7 +101,9 @@ class FailStop:
 
 
 async def begin_again_if_free(participant: Participant, mine: Path, has_begun: Callable[[], bool]) -> None:
-    """Restart this member when another process releases one of its data directories, unless it ``has_begun``.
+    """Restart this member if another process unlocks one of the member's data directories.
+
+    The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
 
     The member began with the empty directory ``mine``, because another process still had its data open
     (``disk.files``). Usually a majority of the others adds such a member to the view. But if all members began without
@@ -121,7 +123,7 @@ async def begin_again_if_free(participant: Participant, mine: Path, has_begun: C
 
 
 class ParticipantOwner(Protocol):
-    """The role, as its participant calls it."""
+    """The callbacks that a role implements for its ``Participant``."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle the messages of one read from a connection."""
@@ -139,7 +141,7 @@ class ParticipantOwner(Protocol):
         """Check timeouts. Called every ``tick_interval_s``, if that is set, after pending messages were received."""
 
     def report(self, report: MemberReport) -> MemberReport:
-        """Return the report for the registries, completed by the role."""
+        """Fill in the role's own fields of a report for the registries, and return the report."""
 
     def broken(self, error: BaseException) -> None:
         """Stop the role: its own code, its disk, or one of its tasks has failed."""
@@ -158,7 +160,9 @@ class Participant(LinksOwner):
         tick_interval_s: float | None = None,
         incarnation: int | None = None,
     ) -> None:
-        """Without a ``host``, as in a client, it neither listens nor reports. Without an interval it does not tick.
+        """Create a participant. Clients pass no ``host``, and then neither listen nor report to the registries.
+
+        ``owner.tick`` is called only if ``tick_interval_s`` is given.
 
         An acceptor passes the ``incarnation`` that is stored in its data.
         """
@@ -279,7 +283,7 @@ class Participant(LinksOwner):
 
     @override
     def link_received(self, member: Member, payloads: list[Payload]) -> None:
-        """A payload that cannot be decoded is dropped."""
+        """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
         if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
             return
         if member.role is _REGISTRY:
@@ -330,7 +334,8 @@ class Participant(LinksOwner):
     async def _keep_registries(self) -> None:
         """Stay connected to every registry, and report to each regularly.
 
-        A silent registry is looked for again though its connection is open: it may have been restarted elsewhere.
+        If a registry is silent, ask Ray for its address even while its connection is open. It may have been restarted
+        on another node.
         """
         while True:
             self.tell_registries()
@@ -351,7 +356,7 @@ class Participant(LinksOwner):
                 self.send(member, AskDirectory())
 
     async def _look_for_registries(self, own: set[int]) -> None:
-        """Ask Ray where the registries are now. For those that do not answer Ray, keep the known addresses."""
+        """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
         try:
             found = await self._discovery.registries()
         except Exception as error:  # Ray raises various errors while its GCS is away.
@@ -394,27 +399,27 @@ _PATIENCE = 8
 
 
 class SendProgress(Protocol):
-    """A position in the bytes sent to a peer."""
+    """An offset in the stream of bytes that is sent to a peer."""
 
     @property
     def has_passed(self) -> bool:
-        """Whether everything before this position has left the process, or never will."""
+        """Whether all bytes before this offset have left the process, or never will."""
 
 
 class PeerLinks(Protocol):
     """The connections to peers; implemented by ``net.links.Links``."""
 
     def has_room(self, to: Member, /) -> bool:
-        """Return whether little waits to be sent to a member."""
+        """Return whether the send queue to a member is short enough to take more data."""
 
     def send_position(self, to: Member, /) -> SendProgress | None:
-        """Return the current end of what was sent to a member; None if it is not connected."""
+        """Return the offset after the last byte queued for a member, or None if the member is not connected."""
 
     def send(self, to: Member, payload: Payload, /, *, urgent: bool = False) -> bool:
         """Send a payload; return False if the member is not connected."""
 
     def send_now(self, to: Member, payload: bytes, /) -> bool:
-        """Send a payload without waiting for others to go with it; return False if that takes ``send``."""
+        """Write a payload at once, bypassing the queue. If this returns False, nothing was sent: use ``send``."""
 
 
 #: A slot in a message: the kind of message, its ballot, and the slot.
@@ -431,7 +436,7 @@ class _LargeMessage(NamedTuple):
 
     @property
     def wanted(self) -> _SlotKey:
-        """The key of the first slot. This message is unnecessary if another one in flight has that slot."""
+        """The key of the message's first slot. If a message in flight has this slot, this message is not sent."""
         return self.kind, self.ballot, self.first
 
     def slots(self) -> Iterator[_SlotKey]:
@@ -449,7 +454,7 @@ class _InFlight:
 
 
 class _PeerQueue:
-    """The large messages in flight to one member. The cost per message does not depend on their number."""
+    """The large messages in flight to one member. Tracking a message takes the same time however many there are."""
 
     __slots__ = ("_in_flight", "_left", "_waiting")
 
@@ -467,7 +472,7 @@ class _PeerQueue:
             self._in_flight[each] = sent
 
     def update(self, now_s: float, patience_s: float) -> None:
-        """Note which messages have left; forget those that left ``patience_s`` ago."""
+        """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
         waiting, left = self._waiting, self._left
         while waiting and ((end := waiting[0].end) is None or end.has_passed):
             waiting[0].left_at_s = now_s
@@ -484,12 +489,12 @@ class _PeerQueue:
 
 
 class PeerSender:
-    """Sends a core's messages to peers, but no large value again while a copy is on its way.
+    """Sends a core's messages to peers, and suppresses repeats of a large value that is still on its way.
 
-    The core repeats what is not answered within ``retransmit_interval_s``, but 50 MB take longer, and the copies would
-    fill the network. So a large value is not sent to a peer whose connection has no room, nor while a copy waits here
-    or has just left: TCP loses nothing while the connection lasts. A later repetition brings what was left out, or the
-    peer catches up.
+    The core repeats every message that is not answered within ``retransmit_interval_s``. Sending 50 MB takes longer
+    than that, and the repeats would fill the network. So a large value is not sent while the peer's connection has no
+    room, or while a copy is still queued or has only just left. This is safe, because TCP loses nothing while the
+    connection lasts. If the peer does miss the value, a later repeat or the peer's catch-up delivers it.
     """
 
     def __init__(self, links: PeerLinks, retransmit_interval_s: float) -> None:

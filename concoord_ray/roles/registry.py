@@ -1,9 +1,11 @@
 """Run a registry: receive every member's report, and push the directory to every connection.
 
-Ray declares unreachable machines dead, and restarts their members elsewhere, while the old processes may still run. Of
-two processes at one index, the registry names the one that it knows until that one is silent, so that the directory
-does not alternate between them. The registry itself may have been replaced in this way. So it regularly asks Ray, and
-ends if there is another registry at its index; the other one gets all reports too.
+Ray declares unreachable machines dead, and restarts their members elsewhere, while the old processes may still run. So
+two processes may report with the same index. The registry keeps listing the process that it already knows until that
+process falls silent, so that the directory does not alternate between the two.
+
+Ray may have replaced the registry itself in this way. So the registry regularly asks Ray who has its index, and exits
+if that is another process. The replacement gets all the reports too.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ class RegistryRole(ParticipantOwner):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Listen, push the directory, and ask Ray, regularly."""
+        """Start listening, and start the tasks that push the directory and check for a replacement of this registry."""
         await self.participant.start()
         self._take(self.participant.own_report())
         loop = asyncio.get_running_loop()
@@ -55,7 +57,7 @@ class RegistryRole(ParticipantOwner):
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        """Take the reports in which a member describes itself."""
+        """Record the reports that a member sends about itself. Ignore all other messages."""
         for message in messages:
             if isinstance(message, Report) and message.report.member == source:
                 self._take(message.report)

@@ -82,22 +82,26 @@ class ReplicaRole(ParticipantOwner):
         self._held: list[Decided] = []
         self._ticked_at_s = 0.0
         self._is_taking_snapshot = False
-        #: The current snapshot only tests whether one can be taken.
+        #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
         #: After a failed snapshot, the next attempt waits until then: the state must change first.
         self._snapshot_not_before_s = 0.0
         self._was_leader = False
-        #: The directory names another process at this index. Peers do not connect to this one, so it stays passive.
+        #: Whether the directory lists another process with this replica's index. Peers then do not connect to this
+        #: process, so it stays passive.
         self._is_displaced = False
         self._view: View | None = None
         self._seed: bytes | None = None
         self._has_view = False
-        #: Requests for a snapshot that has every slot below the given one.
+        #: Pending calls of ``snapshot``: the slot that the snapshot must have reached, and the future for the result.
         self._snapshot_requests: list[tuple[int, asyncio.Future[ChunkedBytes]]] = []
         self._snapshot_store = SnapshotStore(boot, host, self.participant.fail_stop)
 
     async def start(self) -> None:
-        """Listen at once; take part once the view is known. An error releases the data for a retry."""
+        """Start the executor and start listening. The replica joins consensus once the first view is known.
+
+        If the start fails, the data directory is unlocked, so that another attempt can use it.
+        """
         try:
             self._supervisor = Supervisor(self.participant.boot, self._executed, self.participant.fail_stop)
             await self.participant.start()
@@ -124,7 +128,10 @@ class ReplicaRole(ParticipantOwner):
         return await asyncio.to_thread(bytes, await asked)
 
     async def seed(self, snapshot: bytes) -> None:
-        """Set the state to start from. Raises ConfigurationError if the replica has already begun without it."""
+        """Give the replica the snapshot from which a recovered ensemble starts.
+
+        Raises ConfigurationError if the replica has already started without that snapshot.
+        """
         if self._has_view:
             raise ConfigurationError(
                 f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without "
@@ -253,7 +260,8 @@ class ReplicaRole(ParticipantOwner):
         """Connect to the acceptors of the view, and to every other listed acceptor and replica.
 
         There may be two processes at one index: Ray may have restarted a member while the old process, cut off from
-        Ray, still votes, or is paused with open connections. Asking both shows which one takes part.
+        Ray, still votes, or is paused with open connections. Connecting to both processes shows which of them takes
+        part in consensus.
         """
         participant = self.participant
         acceptors, replicas = (
@@ -314,7 +322,10 @@ class ReplicaRole(ParticipantOwner):
             self._announce_changes(replica)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
-        """Keep a new leader from executing before it has learned all earlier slots, which may have verdicts."""
+        """Return the decisions that may be executed now, and keep the rest for later.
+
+        A new leader executes nothing until it has learned all slots of earlier leaders, which may contain verdicts.
+        """
         self._held += decisions
         if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:
             return ()
@@ -322,7 +333,7 @@ class ReplicaRole(ParticipantOwner):
         return held
 
     def _replace_state(self, service: Service, supervisor: Supervisor) -> None:
-        """Restore a snapshot that another replica has sent, and discard own ones whose state is known to be wrong."""
+        """Restore a snapshot that another replica has sent, and discard saved snapshots whose state is wrong."""
         if service.state.install is not None:
             supervisor.restore(service.state.install)
             service.state.install, self._held = None, []
@@ -347,7 +358,7 @@ class ReplicaRole(ParticipantOwner):
             self._monitor.watch(self._service.replica, self._service.quarantined)
 
     def measure(self) -> Meter:
-        """Return this member's metrics. After it has left the ensemble, it knows none of the gauges."""
+        """Return this member's metrics. The gauges are no longer updated once a disk fault has ended the role."""
         return self._monitor.measure(self._service if self.participant.fault is None else None, self._memory_use())
 
     def _memory_use(self) -> MemoryUse | None:
@@ -430,7 +441,10 @@ class ReplicaRole(ParticipantOwner):
         self._perform()
 
     def _snapshot_failed(self, error: SnapshotFailed, fault: Verdict | None) -> None:
-        """Log each failure once. Have its object quarantined if it has crashed or hung, or if the log is filling up."""
+        """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way.
+
+        Ask the leader to quarantine the object at fault if its pickling crashed or hung, or if the log is filling up.
+        """
         service, now_s = self._service, time.monotonic()
         if service is None:
             return
@@ -463,12 +477,12 @@ class ReplicaRole(ParticipantOwner):
 class SnapshotStore:
     """The snapshots of one replica. Its methods run on the loop, which never waits for the disk.
 
-    A restart begins from the newest, and the log below it may be dropped. ``serving.transfer.SnapshotSchedule`` decides
-    when one is due; this class writes it.
+    A restarted replica begins from the newest snapshot, and the log below it may be dropped.
+    ``serving.transfer.SnapshotSchedule`` decides when one is due; this class writes it.
 
     Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
-    ends if a write fails, because the disk is full for example. Without ``storage=`` such a snapshot counts as written:
-    calls go on, the status has a warning, and a snapshot is written again when there is room.
+    ends if a write fails, because the disk is full for example. Without ``storage=`` a snapshot whose write has failed
+    still counts as written: calls go on, the status has a warning, and a snapshot is written again when there is room.
     """
 
     def __init__(self, boot: Boot, host: HostInfo, fail_stop: FailStop) -> None:
@@ -492,11 +506,14 @@ class SnapshotStore:
 
     @property
     def fault(self) -> str:
-        """Why the newest snapshot is not on disk although the replica goes on; empty if it is."""
+        """Without ``storage=``, the error that keeps the newest snapshot from being on disk. Otherwise empty."""
         return self._files.fault if isinstance(self._files, ScratchSnapshots) else ""
 
     def has_budget_for(self, snapshot: Snapshot) -> bool:
-        """Return whether to write a snapshot that is not due, and would only shorten the replay after a restart."""
+        """Return whether the replica can afford to write a snapshot that is not due.
+
+        Such a snapshot only shortens the replay after a restart. Without ``storage=``, these writes are rate-limited.
+        """
         budget_bytes = (time.monotonic() - self._written_at_s) * _OPTIONAL_BYTES_PER_S
         return isinstance(self._files, SnapshotFiles) or len(snapshot.data) <= budget_bytes
 
@@ -525,13 +542,19 @@ class SnapshotStore:
         await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
 
     def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
-        """Write a snapshot, unless the disk has one as new; call ``kept`` when it is on disk."""
+        """Write a snapshot in the background, and then call ``kept``.
+
+        Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
+        """
         if self.schedule.begin(snapshot.slot, learner):
             self._written_at_s = time.monotonic()
             self._begin(self._write(snapshot, kept, self._discards))
 
     def preserve(self) -> None:
-        """With storage, copy the newest snapshot to ``before-quarantine-SLOT``: later ones may lack an object."""
+        """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
+
+        Later snapshots may lack the data of the object that is about to be quarantined.
+        """
         if isinstance(self._files, SnapshotFiles):
             self._begin(self._preserve(self._files))
 
@@ -540,13 +563,13 @@ class SnapshotStore:
             await asyncio.to_thread(files.preserve_newest, "before-quarantine")
 
     def discard(self) -> None:
-        """Set aside all snapshots, also one that is being written, because their state is known to be wrong."""
+        """Take all saved snapshots out of use, including any being written, because their state is wrong."""
         self._discards += 1
         self.schedule.discarded()
         self._begin(self._set_aside())
 
     async def close(self) -> None:
-        """Wait for the disk's tasks, and release the directory."""
+        """Wait for pending disk operations, and unlock the data directory."""
         if self._tasks:
             await asyncio.wait(self._tasks)  # Their errors go to the role.
         self._files.close()
@@ -576,7 +599,7 @@ class Replies:
     stops reading, ``has_room`` when it goes on. The number of answers is bounded: the executor bounds unacknowledged
     answers of commands, and no more reads are executed until the client has read its answers
     (``serving.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again
-    over another.
+    over a new connection.
     """
 
     def __init__(
@@ -590,7 +613,7 @@ class Replies:
         self._held: dict[Member, deque[ServiceMessage]] = {}
 
     def send(self, messages: list[ToClient]) -> None:
-        """Send messages, each after the earlier ones to its client, or at once if it is urgent."""
+        """Send messages to clients. Each client gets its messages in order, except that urgent ones go first."""
         links, is_alone = self._links, len(messages) == 1
         for to, message in messages:
             if type(message) in URGENT:

@@ -48,14 +48,15 @@ logger = logging.getLogger(__name__)
 #: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.
 _STANDBY_AGE_S = 1.0
 _STANDBY_LOG_BYTES = 32 << 20
-#: The limits of one job.
+#: The limits of one job, which is one ``Execute`` request to the executor.
 _JOB_SLOTS = 512
 _JOB_BYTES = 4 << 20
 #: The status shows a method once it has been running for this long.
 _EXECUTING_REPORT_S = 1.0
 #: At most this much time is added to a method's running time for one tick. If the whole node paused, so did the method.
 _LONGEST_TICK_S = 0.5
-#: The least timeout while no user code is marked. A thread that user code has started may block the process even then.
+#: The minimum timeout while the executor runs no user code. A thread that user code has started may block the process
+#: even then.
 _OWN_TIMEOUT_S = 30.0
 #: The replica gives up after so many deaths in one slot that no user code is to blame for.
 _UNEXPLAINED_DEATHS = 8
@@ -98,7 +99,7 @@ class _Watchdog:
         self.position, self.running_s, self._is_hung, self._excess = None, 0.0, False, ""
 
     def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
-        """Return the fault of a process that has died or must stop; None if its work should be tried again.
+        """Return the verdict on the user code in a process that has died or must stop, or None to retry its work.
 
         A single death proves nothing, since a busy process that somebody kills is always running some method. A death
         in the garbage collector proves nothing either, if the collector may start by itself (``may_collect``): the
@@ -134,13 +135,13 @@ class _Snapshots:
         self._unsavable: list[int] = []
 
     def begin(self, process: ExecutorLink) -> None:
-        """Have a copy of the executor take the snapshot."""
+        """Ask ``process``, a fork of the executor, to take the snapshot."""
         self.process = process
         self.watchdog.reset()
         process.send(Save(self._unsavable))
 
     def receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
-        """Handle a response of the copy; None if it has died or hangs."""
+        """Handle a response of the forked process. ``response`` is None if that process has died or hangs."""
         if type(response) is Piece:
             self._data.write(response.data)
         elif type(response) is Saved:
@@ -156,7 +157,7 @@ class _Snapshots:
             self.abandon()
 
     def end(self, result: Snapshot | SnapshotFailed, fault: Verdict | None = None) -> None:
-        """Deliver the result."""
+        """End the forked process, and pass the snapshot or the error to the ``taken`` callback."""
         if isinstance(result, SnapshotFailed) and result.object_id:
             self._unsavable = sorted({*self._unsavable, result.object_id})
         taken, self.taken = self.taken, None
@@ -165,18 +166,18 @@ class _Snapshots:
             taken(result, fault)
 
     def abandon(self) -> None:
-        """End the copy. A snapshot that is still wanted is taken by another."""
+        """Kill the forked process. If the snapshot is still wanted, a new fork will take it."""
         if self.process is not None:
             self.process.kill()
         self.process, self._data = None, ChunkedBytes()
 
 
 class Supervisor:
-    """The executor of one replica, with its standby and the log between them.
+    """Runs one replica's executor and its standby, and keeps the slots that the standby would have to replay.
 
-    ``done`` is called after each job, with the results of its slots (None if it had none) and the replies to its reads.
-    A read that has to run again is passed back in place of its reply.
-    The results of a slot are reported once, unless a verdict changes them.
+    A job is one ``Execute`` request to the executor. ``done`` is called after each job, with the results of its slots
+    (None if it had none) and the replies to its reads. A read that has to run again is passed back in place of its
+    reply. The results of a slot are reported once, unless a verdict changes them.
     """
 
     def __init__(
@@ -233,7 +234,7 @@ class Supervisor:
             self._advance()
 
     def restore(self, snapshot: ChunkedBytes) -> None:
-        """Replace the state by a snapshot. The next decision must be that of its slot."""
+        """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
         self._log, self._verdicts, self.fault = [], [], None
@@ -316,7 +317,7 @@ class Supervisor:
             self._advance()
 
     def _fork_failed(self, reason: str) -> None:
-        """Continue with the old standby, and without the snapshot. Both forks are tried again later."""
+        """Handle a failed fork: keep the old standby, and fail any pending snapshot. Both are tried again later."""
         text = f"The executor cannot fork: {reason}."
         logger.warning(text)
         self._needs_standby, self._ahead_s = False, 0.0
@@ -399,7 +400,7 @@ class Supervisor:
     # Faults.
 
     def _unexpected(self, raised: list[Verdict]) -> Verdict | None:
-        """Return the first of these calls that did not raise on the leader, as far as the log says (Rule R24)."""
+        """Find the first call in ``raised`` that did not raise on the leader, according to the log (Rule R24)."""
         for fault in raised if self._standby is not None else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
             if has_raised(fault, later) is False:
@@ -466,7 +467,10 @@ class Supervisor:
         self._next_slot = self._standby_slot
 
     def _reload(self, taken: Snapshot | SnapshotFailed, _: Verdict | None) -> None:
-        """Continue in a new interpreter. If no snapshot could be taken, continue in the former standby after all."""
+        """Restore the snapshot in a new executor process, because the former standby lacks a library's threads.
+
+        If the snapshot has failed, the former standby stays the executor.
+        """
         self._reloading = None
         if isinstance(taken, Snapshot):
             self.close()

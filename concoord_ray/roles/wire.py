@@ -46,7 +46,10 @@ from concoord_ray.roles.directory import AskDirectory, Directory, Report
 
 
 class WatchProcess(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):
-    """Client to its node's gateway: my process and my current session. It replaces the client's earlier one."""
+    """Client to its node's gateway: watch this process, and end this session if the process dies.
+
+    The message replaces any earlier ``WatchProcess`` of the same client.
+    """
 
     session: int
     pid: int
@@ -71,7 +74,11 @@ class Post(msgspec.Struct, frozen=True, array_like=True, tag=43, tag_field="type
 
 
 class RefUpdate(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field="type"):
-    """Client to gateway, regularly: the keys of new ObjectRefs that I will post to, and of those that have resolved."""
+    """Client to gateway, sent regularly: which ObjectRefs still wait for a result.
+
+    ``pending`` has the keys of new refs, whose results the client will ``Post``. ``resolved`` has the keys of refs that
+    have resolved.
+    """
 
     pending: list[str]
     resolved: list[str]
@@ -92,7 +99,8 @@ WireMessage = Union[
     Report, Directory, AskDirectory, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 
-#: Messages that overtake large values in the send queue: heartbeats, and what all others may wait for.
+#: Messages that overtake large values in the send queue: heartbeats, and small messages on which the progress of
+#: consensus depends.
 URGENT = frozenset((P1a, P2b, Ping, Pong, Heartbeat, Progress, CatchUp, Following, NewerView, KeepAlive, Kept))
 
 encode = msgspec.msgpack.Encoder().encode
@@ -132,7 +140,7 @@ _MESSAGE_BYTES = 32
 
 
 def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> list[tuple[_To, ServiceMessage]]:
-    """Join successive small calls or replies for one receiver, which saves both sides the cost of their frames."""
+    """Combine consecutive small calls or replies for one receiver into ``Burst`` messages, to save frames."""
     joined: list[tuple[_To, ServiceMessage]] = []
     limit_bytes = min(_BURST_BYTES, config.max_payload_bytes - _MESSAGE_BYTES)
     burst: list[Request | Read | Reply] = []
