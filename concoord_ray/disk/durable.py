@@ -4,17 +4,17 @@ Invariants:
 
 - records are on disk when ``append`` returns, and either come back from ``load`` or are reported as lost;
 - the records of one ``append`` are stored all or none;
-- **nothing is served that was not written**: a checksum shows a changed row, the totals written with every commit show
-  a lost or old one, and the watermark shows a lost tail or a database of another incarnation. Any of these is refused
-  as ``StorageCorrupt``;
+- **damaged data are never used**: they raise ``StorageCorrupt``. A row's checksum detects a changed row. The ``Totals``
+  that every commit writes detect a lost or outdated row. The ``Watermark`` file detects lost recent commits, and a
+  database of another incarnation;
 - after the first error nothing is written any more (Rule P2).
 
 Instead of a log of records there is one row per slot and epoch, so that the newest acceptance replaces the one before,
 and truncation deletes rows. An acceptance that raises the promise also writes the promise, because its own row may be
 truncated while the promise still holds.
 
-Truncated rows count as gone from the commit of the ``Truncated`` on. Each later commit deletes a little more than twice
-as much as it adds, so that no commit waits for a large deletion.
+Once a ``Truncated`` record is committed, the rows that it covers are ignored. They are deleted gradually, so that no
+commit waits for a large deletion: each commit deletes a little more than twice as much as it adds.
 """
 
 from __future__ import annotations
@@ -102,9 +102,9 @@ _MACHINE = ("disk I/O error", "database or disk is full", "database is locked", 
 #: Rows in one statement, which is a transaction by itself and waits once for the interpreter lock.
 _ROWS_AT_ONCE = 64
 _COLUMNS = 5
-#: A checkpoint is due after about so many pages of log. It delays a commit while it writes them.
+#: A checkpoint is due when SQLite's write-ahead log has about this many pages. It delays one commit.
 _CHECKPOINT_PAGES = 512
-#: An estimate that is right for large rows, and too low for small ones.
+#: Rows per database page, for estimating the size of the write-ahead log. It is too low for small rows.
 _ROWS_A_PAGE = 4
 _SPARE_PAGES = 1024
 _PAGES_GIVEN_BACK = 64
@@ -112,7 +112,7 @@ _PAGES_GIVEN_BACK = 64
 
 @dataclass(slots=True)
 class _Account:
-    """A summary of the rows, known without reading them again."""
+    """A running summary of the database's rows, kept in memory so that they need not be read again."""
 
     identity: DataIdentity | None = None
     stored: Totals | None = None
@@ -127,7 +127,7 @@ class _Account:
     truncated: Truncated = _NEVER_TRUNCATED
 
     def see(self, content: Content) -> None:
-        """Take note of what a row says."""
+        """Update the summary with the record in a row."""
         if isinstance(content, Accepted):
             return
         if isinstance(content, Promised):
@@ -144,14 +144,14 @@ class _Account:
             self.stored, self.commit = content, content.commit
 
     def add(self, row: Row) -> None:
-        """Count one row more."""
+        """Add a row to the count of rows and to the sum of checksums."""
         if row.kind == _ACCEPTED and row.slot > self.highest_slot:
             self.highest_slot = row.slot
         self.rows += 1
         self.checksums = (self.checksums + row.checksum) & _64_BITS
 
     def subtract(self, checksum: int) -> None:
-        """Count one row less."""
+        """Remove a row from the count of rows and from the sum of checksums."""
         self.rows -= 1
         self.checksums = (self.checksums - checksum) & _64_BITS
 
@@ -169,7 +169,7 @@ class _Account:
 class DurableStorage:
     """One acceptor's records in one directory. One thread at a time may append.
 
-    ``incarnation`` is stored in the data. The acceptor that opens them takes it as its own.
+    The database stores the acceptor's ``incarnation``, so a restarted acceptor that opens it is the same member.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class DurableStorage:
         mark: Watermark,
         opened: ExitStack,
     ) -> None:
-        """Take over what ``open`` has opened and verified."""
+        """Wrap the database and the watermark that ``open`` has opened and verified. Call ``open`` instead."""
         self.incarnation = identity.incarnation
         self._path = path
         self._account = account
@@ -189,13 +189,13 @@ class DurableStorage:
         self._watermark = mark
         self._opened = opened
         self._failure: Exception | None = None
-        #: Whether the log has been moved into the database, so that the next commit begins a new log.
+        #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
         self._is_log_new = False
         self._is_purging = True  # An earlier process may have left truncated rows.
 
     @classmethod
     def open(cls, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> DurableStorage:
-        """Open a member's data, or begin them with the fresh ``incarnation`` if there are none.
+        """Open a member's database. If the directory has none, create it with the given new ``incarnation``.
 
         Raises ``StorageBusy`` if another process has the directory, ``StorageError`` if some of the data are another
         member's, ``StorageCorrupt`` if they are damaged or of two incarnations (then ``set_aside`` helps), and
@@ -234,7 +234,7 @@ class DurableStorage:
 
     @property
     def has_manifest(self) -> bool:
-        """Whether a restart would find the ensemble by these data."""
+        """Whether the database has a ``Manifest``, which a restart from disk needs to find the ensemble."""
         return self._account.manifest is not None
 
     def load(self) -> list[Record]:
@@ -285,7 +285,7 @@ class DurableStorage:
         self._is_log_new = self._database.checkpoint_if_due()
 
     def _stage(self, record: Stored, staged: dict[tuple[int, ...], Row]) -> None:
-        """Turn a record into rows that say the same. The last row of a key counts."""
+        """Convert a record to rows, and add them to ``staged``. A row replaces a staged row with the same key."""
         account = self._account
         if isinstance(record, Accepted) and record.pvalue.ballot > account.promised.get(record.epoch, BOTTOM):
             self._stage(Promised(record.epoch, record.pvalue.ballot), staged)
@@ -299,7 +299,7 @@ class DurableStorage:
             account.see(record)
 
     def _count(self, rows: Sequence[Row]) -> None:
-        """Count rows that are about to be written, instead of those that they replace."""
+        """Add rows that are about to be written to the totals, and subtract the rows that they replace."""
         account = self._account
         for row in rows:
             if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # Above it, none is replaced.
@@ -333,7 +333,7 @@ class DurableStorage:
         self._is_purging = self._database.give_back()
 
     def close(self) -> None:
-        """Close the data, and unlock the directory. What was appended is durable with or without this."""
+        """Close the database, and unlock the directory. Appended records are durable even without this call."""
         with machine_faults(self._path), self._opened:
             self._watermark.sync()
 
@@ -352,7 +352,7 @@ class Votes(msgspec.Struct, frozen=True):
     #: The number of commits. If there are two copies of the data, the one with fewer commits is out of date.
     commit: int
     manifest: Manifest | None
-    #: The views that it has joined; none if no view ever named it.
+    #: The views that the acceptor has joined. Empty if no view ever included it.
     joined: tuple[View, ...]
     proposed: tuple[Proposal, ...]
     #: The acceptor has dropped what it accepted for slots below this one.
@@ -360,15 +360,15 @@ class Votes(msgspec.Struct, frozen=True):
 
     @property
     def epoch(self) -> int:
-        """The last epoch that it has joined, -1 if none."""
+        """The last epoch that the acceptor has joined, -1 if none."""
         return max((view.epoch for view in self.joined), default=-1)
 
 
 def read_votes(directory: Path) -> Votes | None:
-    """Return what an acceptor would find in a directory, None if nothing was ever kept there.
+    """Read a summary of the acceptor's database in a directory. Returns None if nothing was ever stored there.
 
-    Changes nothing and takes no lock. Raises what ``DurableStorage.open`` does for damaged data, and perhaps also if an
-    acceptor writes meanwhile.
+    Changes nothing and takes no lock. Damaged data raise the same errors as in ``DurableStorage.open``. These errors
+    may also be raised if an acceptor is writing at the same time.
     """
     path = directory / FILE_NAME
     joined: list[View] = []
@@ -403,7 +403,7 @@ def read_votes(directory: Path) -> Votes | None:
 def set_aside(directory: Path, why: str = "corrupt") -> Path:
     """Rename a directory whose data must not be used any more, and return its new path.
 
-    Only the last few are kept, since a disk that damages its data again and again would fill up with them. Raises
+    Only the last few renamed directories are kept, so that repeated damage does not fill the disk. Raises
     ``StorageError`` if a process has the directory, ``StorageFailed`` if it cannot be renamed.
     """
     prefix = f"{directory.name}.{why}-"
@@ -423,7 +423,9 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
 
 
 def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
-    """Set aside the directories in ``root`` of a role's members with these indices, except those in use.
+    """Rename the data directories of members that have left, as ``set_aside`` does. Skip locked directories.
+
+    ``role`` and ``indices`` select the members, and ``root`` contains their directories.
 
     Every move of a member leaves such a directory, so only the last few are kept. Raises ``StorageError``.
     """
@@ -438,7 +440,7 @@ def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
 
 
 def _served_mark(path: Path) -> WatermarkRecord | None:
-    """Return the watermark of a database in which something was acknowledged, None if there is none."""
+    """Return a database's watermark. Returns None if the database does not exist or has no completed commit."""
     mark = read_watermark(path.parent)
     if mark is None and (path.exists() or log_of(path).exists()):
         raise corrupt(path, "its watermark, which is created first, is gone")
@@ -464,10 +466,10 @@ def _create(path: Path, identity: DataIdentity) -> WatermarkRecord:
 
 
 def _refuse_other_data(path: Path) -> None:
-    """Raise ``StorageCorrupt`` if there is a sound database that is not this watermark's.
+    """Raise ``StorageCorrupt`` if ``path`` is an intact database that does not match the watermark beside it.
 
-    An attempt that has crashed leaves the watermark's own database, or none that is sound. Anything else is somebody's
-    data.
+    A crash during creation leaves either a matching database or a broken one, and both may be removed. Any other
+    database has data that some member may need.
     """
     mark = read_watermark(path.parent)
     if mark is not None:
@@ -509,7 +511,7 @@ def _content(path: Path, row: Row) -> Content:
 def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity | None) -> None:
     """Raise ``StorageError`` if any of the identities found is another member's.
 
-    Their data are left where they are, because that member may need them and the mistake can be undone.
+    The files are left in place, because that other member may need them, and the mistake can then be corrected.
     """
     for identity in found:
         if identity is not None and _member_of(identity) != _member_of(asked):
@@ -563,7 +565,7 @@ class Kind(IntEnum):
 
 
 class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=100):
-    """The member and incarnation that the data belong to."""
+    """Identifies the member, and its incarnation, to which a database belongs."""
 
     ensemble: str
     role: Role
@@ -572,7 +574,7 @@ class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
-    """All that a restart of the ensemble needs when nothing in Ray is left.
+    """Everything that is needed to restart the ensemble from disk, after Ray's records of it are gone.
 
     An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
     """
@@ -594,9 +596,11 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
 
 
 class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
-    """The number of commits, and the number and sum of checksums (modulo 2**64) of all other rows.
+    """A row that summarizes the database. Every commit rewrites it.
 
-    They show when a row is lost, or has come back from an older state.
+    It has the number of commits, the number of all other rows, and the sum of their checksums modulo 2**64.
+
+    These totals reveal a row that is lost, or that has reverted to an older version.
     """
 
     commit: int
@@ -732,16 +736,16 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
 
 
 class Watermark:
-    """The number of the last commit, and whose data they are, in a file beside the database; open for writing.
+    """A small file beside the database, with the number of the last commit and the member's identity.
 
-    A database whose log was lost or cut reads as a sound but older database, which only another file can show. The
-    watermark is overwritten after each commit, mostly **without an fsync**, which would double the cost. So it never
-    says more than is durable. It is exact if only the process dies, and some seconds old after a power failure. A log
-    that is lost as a whole is found even then, because the first commit of every new log syncs the watermark. 0 means
-    that nothing was acknowledged yet.
+    If SQLite's write-ahead log is lost or cut short, the database looks intact but is out of date. Only a separate file
+    can reveal that. The watermark is overwritten after each commit, so its number is never ahead of what is durable. It
+    is mostly written **without an fsync**, which would double the cost of a commit. So it is exact after the death of
+    the process, and some seconds old after a power failure. Even then the loss of a whole write-ahead log is detected,
+    because the first commit of each new one syncs the watermark. The number 0 means that nothing was acknowledged yet.
 
     A sound database of another member or incarnation may well have more commits, so the watermark names the identity of
-    its database. It is written first, so that the two agree whenever a process dies.
+    its database. The watermark is created before the database, so that the two agree no matter when a process dies.
     """
 
     def __init__(self, directory: Path, identity: DataIdentity) -> None:
@@ -755,12 +759,12 @@ class Watermark:
         replace_file(path, [_encode_watermark(0, _encode_identity(identity))])
 
     def raise_to(self, commit: int) -> None:
-        """Write that ``commit`` is durable, which it must be."""
+        """Record ``commit`` as the last commit. The caller must have made that commit durable already."""
         # Always the same number of bytes, within one disk sector: it is never half written.
         os.pwrite(self._descriptor, _encode_watermark(commit, self._identity), 0)
 
     def sync(self) -> None:
-        """Make the number itself durable."""
+        """Sync the watermark file to disk."""
         sync(self._descriptor)
 
     def close(self) -> None:
@@ -804,7 +808,7 @@ def remove(path: Path) -> None:
 
 
 def sound_rows(path: Path) -> Iterator[Row]:
-    """Check the database as SQLite can, and yield every row in the order of keys.
+    """Run SQLite's integrity check on the database, and then yield every row in the order of keys.
 
     It changes nothing and takes no SQLite lock, so that broken data stay as they were found, and an acceptor that is
     just starting can open the database.
@@ -831,10 +835,10 @@ class Database:
 
     - SQLite runs with a write-ahead log and one fsync a commit. Every setting is read back, because SQLite silently
       ignores what it cannot do.
-    - **Checkpoints are run from here**, and their first error is final. SQLite's own checkpoints swallow errors and try
-      again, but the next fsync may succeed without the data (Rule P2).
-    - Opening moves the whole log into the database before anything is served, because what an earlier process wrote may
-      be only in the kernel's cache.
+    - **This class runs the checkpoints itself**, and their first error is final. SQLite's own checkpoints swallow
+      errors and try again, but the next fsync may succeed without the data (Rule P2).
+    - Opening moves the whole write-ahead log into the database before anything is served, because what an earlier
+      process wrote may be only in the kernel's cache.
     """
 
     def __init__(self, path: Path) -> None:
@@ -895,7 +899,7 @@ class Database:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Make everything inside one commit, durable at the end. An inner one is part of the outer one."""
+        """Run the block as one transaction, which is durable when the block ends. Nested blocks join the outer one."""
         if self._connection.in_transaction:
             yield
             return
@@ -904,7 +908,10 @@ class Database:
         self._connection.execute("COMMIT")
 
     def oldest(self, kind: Kind, below: tuple[int, int], limit: int) -> list[tuple[int, int, int, int]]:
-        """Return slot, epoch, checksum and size in bytes of the first rows of a kind whose (slot, epoch) is below."""
+        """Return the first ``limit`` rows of a kind whose (slot, epoch) is less than ``below``.
+
+        Each row is returned as (slot, epoch, checksum, size in bytes).
+        """
         query = (
             "SELECT slot, epoch, checksum, length(content) FROM records "
             "WHERE kind=? AND (slot, epoch) < (?, ?) ORDER BY slot, epoch LIMIT ?"
@@ -917,7 +924,7 @@ class Database:
         self._connection.execute("DELETE FROM records WHERE kind=? AND (slot, epoch) <= (?, ?)", (kind, *through))
 
     def give_back(self) -> bool:
-        """Give some pages back to the file system if most are unused, and return whether there may be more to give."""
+        """Shrink the file a little if most of its pages are unused. Return whether to call this again later."""
         unused, pages = (int(_ask(self._connection, name)) for name in ("freelist_count", "page_count"))
         if unused < _SPARE_PAGES or 2 * unused < pages:
             return False
@@ -928,7 +935,7 @@ class Database:
         return True
 
     def checkpoint_if_due(self) -> bool:
-        """Move the log into the database if it has become long, and return whether it had."""
+        """Run a checkpoint if the write-ahead log has become long. Return whether a checkpoint ran."""
         if self._log_pages < _CHECKPOINT_PAGES:
             return False
         self._checkpoint("PASSIVE")
@@ -946,7 +953,7 @@ class Database:
 
 
 def _index_of(path: Path) -> Path:
-    """Return the path of the index of the log, a cache that connections share."""
+    """Return the path of SQLite's index of its write-ahead log. The index is only a cache."""
     return path.with_name(path.name + "-shm")
 
 

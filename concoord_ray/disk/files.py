@@ -3,9 +3,9 @@
 A file's content is durable after its own fsync, and its name only after an fsync of its directory.
 
 Ray may restart a member whose old process is still running and has its directory locked. That matters where nodes share
-a file system, or one machine has several Ray nodes. The new process then begins a directory with the next number, from
-2 on, as it would on an empty disk. It looks now and then whether a locked directory has become free. So a member may
-have several directories. Of those that are free, the one whose data have come furthest is used.
+a file system, or one machine has several Ray nodes. The new process then starts empty, in a directory with the next
+free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
+So a member may have several directories. It uses the unlocked directory with the most recent data.
 
 A replica starts from a **snapshot file**, and a backup is one.
 A file is there as a whole or not at all, and is used only if every byte is as written. Its header has a checksum of its
@@ -44,7 +44,8 @@ logger = logging.getLogger(__name__)
 LOCK_NAME = "lock"
 #: An empty file that a replica creates once the first view is decided.
 HAS_BEGUN = "executing"
-#: How long to wait while other processes have all directories: one that was told to end may take a moment.
+#: How long to wait if other processes have locked all of a member's directories. A process that was told to exit may
+#: need a moment.
 _PATIENCE_S = 2.0
 _LOOK_AGAIN_S = 0.1
 
@@ -87,7 +88,7 @@ def machine_faults(path: Path) -> Iterator[None]:
 
 
 def sync(descriptor: int) -> None:
-    """Return once what was written to the open file is on disk."""
+    """Flush an open file to disk, and wait until that is done."""
     if sys.platform == "darwin":
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync leaves it in the drive's cache there.
     else:
@@ -123,10 +124,10 @@ def _could_be_new(directory: Path) -> bool:
 
 
 def replace_file(path: Path, pieces: Iterable[bytes | memoryview], *, is_synced: bool = True) -> None:
-    """Write a file that is there as a whole or not at all. A crash may leave a partial ``path.*.tmp``.
+    """Write a file atomically, by renaming a temporary file. A crash may leave a partial ``path.*.tmp`` behind.
 
-    Several processes and threads may do so at once: the last one wins. Unless it ``is_synced``, the file survives
-    the death of the process, but not a power failure.
+    Several processes and threads may do so at once: the last one wins. If ``is_synced`` is False, the file survives the
+    death of the process, but not a power failure.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.{secrets.token_hex(4)}.tmp")
     try:
@@ -166,10 +167,10 @@ def is_locked(directory: Path) -> bool:
 
 
 class DirectoryLock:
-    """A directory that belongs to this object until ``release``, or until this process dies in any way."""
+    """An exclusive lock on a data directory. It lasts until ``release``, or until this process dies in any way."""
 
     def __init__(self, directory: Path) -> None:
-        """Lock the directory. Raise ``StorageBusy`` if another process, or another object of this one, has it."""
+        """Lock the directory. Raises ``StorageBusy`` if it is locked already, even by this process."""
         self._path = path = directory / LOCK_NAME
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
@@ -196,7 +197,7 @@ class DirectoryLock:
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
 
     def is_in_place(self) -> bool:
-        """Return whether the locked file still has its path. Otherwise another process can lock the directory."""
+        """Return whether the lock file is still at its path. If not, another process can lock the directory."""
         try:
             return os.path.samestat(os.fstat(self._descriptor), self._path.stat())
         except OSError:
@@ -212,7 +213,7 @@ class Opened(Protocol):
 
     @property
     def reach(self) -> int:
-        """A number that grows as the data advance (an epoch or a slot); -1 if nothing has happened yet."""
+        """How recent the data are: an acceptor's last epoch, or the slot of a replica's snapshot; else -1."""
 
     def close(self) -> None:
         """Close the data, and unlock their directory."""
@@ -222,7 +223,7 @@ T = TypeVar("T", bound=Opened)
 
 
 class DataDirectory(NamedTuple):
-    """A directory of a member; the first has number 1."""
+    """One of a member's data directories, with its number. The first directory has the number 1."""
 
     number: int
     directory: Path
@@ -248,7 +249,9 @@ def locked_by_others(mine: Path) -> list[Path]:
 
 
 def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
-    """Open the free directory whose data have come furthest, or begin a new one if other processes have all of them.
+    """Call ``opener`` on a member's unlocked data directories, and return the result with the highest ``reach``.
+
+    If other processes keep all the directories locked for ``patience_s``, create and open a new directory.
 
     Raises what ``opener`` does, except ``StorageBusy``.
     """
@@ -263,7 +266,7 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
 
 
 def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
-    """Open the free directory whose data have come furthest, None if there is none."""
+    """Open the unlocked candidate with the highest ``reach``. Returns None if all candidates are locked."""
     best: T | None = None
     with ExitStack() as opened:
         for _, directory in reversed(candidates):  # If two have come equally far, the later one wins.
@@ -343,9 +346,9 @@ def read_file(path: Path) -> tuple[FileHeader, bytes]:
 
 
 def verify_snapshot(path: Path, until_s: float) -> None:
-    """Raise what a replica that starts from this file would, without keeping the content in memory.
+    """Check a snapshot file, without keeping it in memory. Raises the same errors for damage as ``read_file``.
 
-    What has not been read by ``until_s`` of the monotonic clock is taken to be sound.
+    The check stops when the monotonic clock reaches ``until_s``. The rest of the file is then assumed to be intact.
     """
     state = blake2b(digest_size=_DIGEST_BYTES)
     with machine_faults(path), path.open("rb") as file:
@@ -359,7 +362,7 @@ def verify_snapshot(path: Path, until_s: float) -> None:
 
 
 def newest_first(directory: Path) -> list[Path]:
-    """Return the snapshots in a replica's directory, sound or not, with seeds."""
+    """Return the snapshot files and seed files in a replica's directory, newest first, without checking them."""
     found = (path for path in directory.iterdir() if _NAME.fullmatch(path.name))
     return sorted(found, key=slot_of, reverse=True)
 
@@ -375,7 +378,7 @@ def slot_of(path: Path) -> int:
 
 
 def is_seed(path: Path) -> bool:
-    """Return whether the file is a seed."""
+    """Return whether the file is a seed: the snapshot that a recovered ensemble is to start from."""
     return path.name.startswith(_SEED)
 
 
@@ -406,7 +409,7 @@ def _check_name(path: Path, header: FileHeader) -> None:
 
 
 class SnapshotFiles:
-    """The newest snapshots of one replica. The directory belongs to this process, and to one thread at a time."""
+    """The snapshot files of one replica, in a directory that this object locks. Not thread-safe."""
 
     def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
         """Create or open the directory, and remove partial files that a crash has left.
@@ -434,7 +437,7 @@ class SnapshotFiles:
 
     @property
     def reach(self) -> int:
-        """The slot of the newest snapshot, sound or not, -1 if there is none."""
+        """The slot of the newest snapshot file, even if that file is damaged. -1 if there is none."""
         return max(map(slot_of, self._newest_first()[:1]), default=-1)
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
@@ -451,7 +454,10 @@ class SnapshotFiles:
         write_file(self._directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
 
     def adopt_seed(self) -> None:
-        """Rename the seed to an ordinary snapshot, since the ensemble has begun. Raises ``StorageFailed``."""
+        """Rename the file from ``write_seed`` to an ordinary snapshot file. Raises ``StorageFailed``.
+
+        Call this once the ensemble's first view is decided.
+        """
         with machine_faults(self._directory):
             for path in filter(is_seed, self._newest_first()):
                 path.rename(snapshot_path(self._directory, slot_of(path)))
@@ -489,7 +495,7 @@ class SnapshotFiles:
                     shutil.copyfile(path, kept)
 
     def set_all_aside(self) -> None:
-        """Set all snapshots aside, because their state may be wrong."""
+        """Rename all snapshot files to ``*.corrupt``, because their state may be wrong."""
         for path in reversed(self._newest_first()):
             self._set_aside(path)
 

@@ -46,13 +46,14 @@ logger = logging.getLogger(__name__)
 
 JOURNAL_NAME = "journal"
 #: The header of a frame of the journal: the length of its content, the offset of its end, and a CRC of the content. The
-#: offset tells a damaged length from a frame that the death of the process has cut short.
+#: offset makes it possible to distinguish a damaged length from a frame that is incomplete because the process died.
 _FRAME = struct.Struct(">QQI")
 #: The number of records in one frame, when the journal is written anew.
 _RECORDS_AT_ONCE = 256
 #: An upper bound for the size of an acceptance without its value.
 _RECORD_BYTES = 64
-#: Data are written again only if the disk has this much room besides, so that the attempts do not keep it full.
+#: After a fault, files are rewritten only if this much disk space would remain. Otherwise the attempts would keep the
+#: disk full.
 _SPARE_BYTES = 1 << 20
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -68,8 +69,8 @@ def scratch_of(session: Path, node_id: str) -> Path:
 def sweep(session: Path, dead_nodes: Collection[str]) -> None:
     """Delete the data that ended nodes have left on this machine. No member will ever read them.
 
-    These are the ``dead_nodes`` of this Ray session, and all nodes of the sessions beside it in which no raylet
-    listens.
+    A node has ended if it is in ``dead_nodes``, or if its Ray session has no running raylet. All Ray sessions in the
+    parent directory of ``session`` are searched.
     """
     for scratch in session.parent.glob("session_2*/concoord-*"):  # Not the link ``session_latest``.
         node_id = scratch.name.rpartition("-")[2]
@@ -116,7 +117,7 @@ class _ScratchData:
             self._lock = None
 
     def _claim(self) -> None:
-        """Create and lock the directory, unless this process has it."""
+        """Create and lock the directory, unless this process already holds its lock."""
         with machine_faults(self.directory):
             if self._lock is not None and self._lock.is_in_place():
                 return
@@ -160,8 +161,8 @@ class Journal(_ScratchData):
     def __init__(self, directory: Path, *, incarnation: int, least_bytes: int) -> None:
         """Open the journal, or begin one with the fresh ``incarnation``.
 
-        Truncated records stay in the file until it is written anew. That is due when it has doubled since the last
-        time, and grown by ``least_bytes`` more.
+        Truncated records stay in the file until it is rewritten. A rewrite is due when the file has twice its size
+        after the last rewrite, plus ``least_bytes``.
         """
         super().__init__(directory)
         self.incarnation = incarnation
@@ -180,7 +181,7 @@ class Journal(_ScratchData):
         self.reach = max((record.view.epoch for record in self._found if type(record) is Joined), default=-1)
 
     def load(self) -> list[Record]:
-        """Hand over the records that were found, in the order in which they were written. Call it once."""
+        """Return the records that the file had when it was opened, in the order of writing. Call this only once."""
         found, self._found = self._found, []
         return found
 
@@ -224,7 +225,7 @@ class Journal(_ScratchData):
         return is_same and self._lock is not None and self._lock.is_in_place()
 
     def _read(self) -> bool:
-        """Take over the incarnation and the records of the file, and return whether it had any."""
+        """Load the incarnation and the records from the file. Return False if it is missing, empty or damaged."""
         with machine_faults(self._path):
             data = memoryview(self._path.read_bytes() if self._path.exists() else b"")
             try:
@@ -262,7 +263,10 @@ class Journal(_ScratchData):
             self._rewrite_at_bytes = self._least_bytes + 2 * size_bytes
 
     def _abandon(self) -> None:
-        """Empty and close the open file, which gets no more records, wherever it may have been moved."""
+        """Truncate the open file to zero bytes and close it.
+
+        The file gets no more records, so no later process may start from it, even if it was moved elsewhere.
+        """
         if self._descriptor >= 0:
             with machine_faults(self._path):
                 os.ftruncate(self._descriptor, 0)
@@ -323,7 +327,7 @@ class ScratchSnapshots(_ScratchData):
         return None
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> None:
-        """Write the snapshot at ``slot``, and delete the others. If that fails, there is a ``fault``."""
+        """Write the snapshot at ``slot``, and delete all other snapshots. A failure only sets ``fault``."""
         path = snapshot_path(self.directory, slot)
         self._last = path, len(data)
         try:
