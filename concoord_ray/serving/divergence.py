@@ -20,7 +20,7 @@ _REMEMBERED = 8
 
 
 def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...], str] | None:
-    """Return the replicas that a majority of all contradicts, and a text that says what differs.
+    """Return the replicas whose digests differ from the majority's, and a text that describes the difference.
 
     The list of replicas is empty if no majority agrees. Returns None while all agree, and while missing reports may
     still make a majority. ``reports`` are those of one slot, by replica; ``total`` counts the ensemble's replicas.
@@ -81,7 +81,7 @@ def _listed(names: Iterable[Any]) -> str:
 
 
 class Comparison:
-    """The reports of all replicas, on the leader."""
+    """Collects the replicas' ``DigestReport`` messages on the leader, and compares them slot by slot."""
 
     def __init__(self) -> None:
         self._by_slot: dict[int, dict[Member, DigestReport]] = {}

@@ -75,7 +75,7 @@ _MAX_BYTES_IN_FLIGHT = 16 << 20
 
 
 def size_of(entry: Entry) -> int:
-    """Return an upper bound of an entry's size in a batch, unless its numbers are absurd."""
+    """Return an upper bound for an entry's encoded size in a batch, assuming realistic session ids and seqs."""
     return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks)
 
 
@@ -103,7 +103,7 @@ class Backlog:
         return self._taken >= self._max_taken or self._taken_bytes >= self._max_taken_bytes
 
     def take(self, entry: Entry, size_bytes: int) -> None:
-        """Add an entry, whose ``size_of`` is given. The ensemble adds its own entries even if the backlog is full."""
+        """Add an entry; ``size_bytes`` is its ``size_of``. The leader adds its own entries even to a full backlog."""
         self.waiting.append(entry)
         self._waiting_bytes += size_bytes
         self._taken += 1
@@ -123,7 +123,7 @@ class Backlog:
         return tuple(entries)
 
     def has_window(self, decided_below: int) -> bool:
-        """Return whether less than ``_MAX_BYTES_IN_FLIGHT`` is proposed in slots from ``decided_below`` on."""
+        """Return whether the undecided slots, from ``decided_below`` on, total less than ``_MAX_BYTES_IN_FLIGHT``."""
         if self._taken_bytes < _MAX_BYTES_IN_FLIGHT:
             return True
         size = 0
@@ -151,14 +151,18 @@ Key = tuple[int, int]
 
 #: Each answer shrinks the estimated size of a result by this factor, unless that answer is larger.
 _FORGETTING = 0.9
-#: The most reads that run at once; the most before any result's size is known; and the size of their results together.
+#: The maximum number of reads that run at once; the maximum until a result's size is known; and the size that the
+#: results of the running reads should have in total.
 _AT_ONCE = 32
 _AT_ONCE_AT_FIRST = 8
 _READ_RESULTS_BYTES = 32 << 20
 
 
 class _Round(msgspec.Struct, frozen=True, gc=False):
-    """Reads that wait for one confirmation round, and then for the barrier."""
+    """Reads that share one round in which the acceptors confirm that this replica still leads.
+
+    After the round, the reads wait until every slot below ``barrier`` is decided.
+    """
 
     nonce: int
     barrier: int
@@ -166,13 +170,17 @@ class _Round(msgspec.Struct, frozen=True, gc=False):
 
 
 class Readings:
-    """The reads of one leadership. Each waits for a confirmation round, for the read barrier, and for its turn.
+    """The reads that the leader has accepted and not yet answered.
+
+    A read waits for three things: a confirmation round, in which a majority of the acceptors confirms the leader's
+    ballot; the read barrier, a slot that the log must have reached; and its turn to run.
 
     A read is executed only after a confirmation round that began after its arrival, on a state that has every slot
     below the barrier taken at that moment. It may also run later, on a newer state. So reads can take turns, and
     results are made only as fast as there is room for them:
 
-    - so many reads run at once that their results make about ``_READ_RESULTS_BYTES``, judged by the largest recent one;
+    - the number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``, estimated from
+      the largest recent result;
     - if a client's connection is full, its reads wait until there is room, and do not hold up other clients' reads.
 
     All unanswered reads are bounded in number and size.
@@ -212,7 +220,7 @@ class Readings:
         #: The estimated size of a result, and how many reads may therefore run at once.
         self._result_bytes = _READ_RESULTS_BYTES / _AT_ONCE_AT_FIRST
         self._at_once = _AT_ONCE_AT_FIRST
-        #: No client has room for the results of the reads in ``_turn``.
+        #: Whether every read in ``_turn`` is for a client whose connection is full.
         self._is_stuck = False
 
     def is_full(self) -> bool:
@@ -231,7 +239,7 @@ class Readings:
         return self._replica.confirmed_nonce >= self._confirming.nonce
 
     def flushes_at_once(self) -> bool:
-        """Return whether reads wait for a confirmation round, and none is in flight; or one has ended."""
+        """Return whether ``advance`` is due now: a confirmation round has ended, or waiting reads can start one."""
         if self._confirming is not None:
             return self._replica.confirmed_nonce >= self._confirming.nonce
         return bool(self._waiting) and self._replica.may_confirm
@@ -253,14 +261,14 @@ class Readings:
                 self._at_once = max(1, min(_AT_ONCE, int(_READ_RESULTS_BYTES / self._result_bytes)))
 
     def too_early(self, reading: Reading) -> None:
-        """Keep a read that asked for the time, to run it again once that is logged."""
+        """Put aside a read that asked for the time. It runs again once a slot with a fresh timestamp is applied."""
         key = reading.entry.session, reading.entry.seq
         if key in self.unanswered:
             self._running.discard(key)
             self.early.append(reading)
 
     def applied(self, next_slot: int) -> None:
-        """Let reads run that waited for the time in a slot below this one."""
+        """Requeue the reads that waited for a fresh timestamp and have got it from a slot below ``next_slot``."""
         self._turn.extend(reading for reading in self.early if reading.since_slot < next_slot)
         self.early = [reading for reading in self.early if reading.since_slot >= next_slot]
         self._is_stuck = False
@@ -318,7 +326,7 @@ class Readings:
 
 #: Heartbeat intervals within which a majority of the acceptors must have answered.
 _HEARD_HEARTBEATS = 5
-#: Routes are searched for disconnected clients so seldom that each disconnect pays for a look at this many.
+#: Disconnected clients are removed from the routes in bulk, once there is one for every this many routes.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
 
@@ -379,7 +387,7 @@ class Service:
         self.quarantined: tuple[Quarantine, ...] = ()
 
     def wants_flush(self) -> bool:
-        """Return whether ``flush`` has something to propose, or reads to move on."""
+        """Return whether ``flush`` has work to do: commands to propose, or reads that can go to their next stage."""
         if self._backlog.waiting and self._has_window():
             return True
         if not self.readings.unanswered:
@@ -387,7 +395,7 @@ class Service:
         return self.readings.wants_flush() or self._reads_need_time()
 
     def flushes_at_once(self) -> bool:
-        """Return whether to ``flush`` now, not at the end of the loop's turn, since waiting would batch no more.
+        """Return whether to call ``flush`` now, because waiting for the end of the loop's turn would gain nothing.
 
         Waiting helps only while a slot or confirmation round is in flight, because its end brings further calls.
         """
@@ -398,15 +406,18 @@ class Service:
     def _has_window(self) -> bool:
         """Return whether another slot may be proposed. A large slot goes alone, since it takes all the bandwidth.
 
-        A new leader first executes the slots that it has adopted from earlier leaders. So if one of those has a fault,
-        no new call is behind it that the verdict would have to treat as perhaps answered.
+        A new leader first executes the slots that it has adopted from earlier leaders. If such a slot has a fault, no
+        new calls then follow it in the log. A verdict would have to assume that those calls may have been answered.
         """
         if self.applied_slot < self.replica.leader.adopted_below:
             return False
         return self._may_stamp() and self._backlog.has_window(self.replica.learner.next_slot)
 
     def _reads_need_time(self) -> bool:
-        """Return whether reads wait for a stamp that was not proposed yet. Reads wait too while the log is full."""
+        """Return whether to propose an empty batch, because reads wait for a fresh timestamp in the log.
+
+        Returns False while the log is full, so those reads then wait as commands do.
+        """
         if not self.readings.early:
             return False
         needed_slot = max(reading.since_slot for reading in self.readings.early)
@@ -421,11 +432,14 @@ class Service:
         return len(self._leases)
 
     def age_s(self, stamp_ns: int, now_s: float) -> float:
-        """Return the time since this leader stamped a slot."""
+        """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
         return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
 
     def next_deadline_in_s(self, now_s: float) -> float | None:
-        """Return the time until ``flush`` has to stamp a slot for the next deadline; None if it need not."""
+        """Return the seconds until ``flush`` must propose a slot that fires the next timeout or alarm.
+
+        Returns None if there is no deadline, if that slot is proposed already, or if this replica does not lead.
+        """
         deadline_ns = self._next_deadline_ns
         if deadline_ns is None or deadline_ns <= self._stamped_ns or not self.replica.leader.is_leading:
             return None
@@ -436,7 +450,7 @@ class Service:
         self._crowded.add(client)
 
     def has_room(self, client: Member) -> None:
-        """Run the client's reads again."""
+        """Resume running a client's reads, because its connection has room again."""
         self._crowded.discard(client)
         self.readings.room()
 
@@ -523,7 +537,10 @@ class Service:
             self.answer(reply)
 
     def answer(self, reply: Reply | Reading) -> None:
-        """Send a reply to every client that asked for it. A ``Reading`` comes back if it has to wait for the time."""
+        """Send a reply to every client that asked for it.
+
+        The executor passes a ``Reading`` instead of a reply if that read has to run again later.
+        """
         if not isinstance(reply, Reply):
             self.readings.too_early(reply)
             return
@@ -539,7 +556,7 @@ class Service:
                     self.to_clients.append((client, reply))
 
     def tick(self, now_s: float) -> None:
-        """Handle the passing of time, after everything that had arrived was received."""
+        """Check the timeouts and leases. Call this after all messages that have arrived were received."""
         if now_s - self._ticked_at_s > self._config.election_timeout_s:
             self._restart_leases(now_s)  # This process paused; the clients were not silent.
         self._ticked_at_s = now_s
@@ -573,7 +590,8 @@ class Service:
     def _is_connected(self, now_s: float) -> bool:
         """Return whether a majority of the acceptors answered recently.
 
-        A leader cut off from them may have a successor, which judges leases itself: it must not confirm any.
+        A leader that is cut off from the acceptors must not confirm leases. Another replica may lead by now, and may
+        expire those sessions.
         """
         return now_s - self.replica.majority_heard_at_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s
 
@@ -608,7 +626,7 @@ class Service:
         self._left.clear()
 
     def _may_answer(self, key: tuple[int, int]) -> bool:
-        """Return whether a client that asked has room for the answer, or none is connected any more."""
+        """Return whether a read may run: one of its clients has room for the answer, or all have disconnected."""
         route = self._routes.get(key) if self._crowded else None
         return not route or not self._crowded.issuperset(route)
 

@@ -1,9 +1,9 @@
 """Snapshots between replicas and to disk, and repair of replicas whose state is wrong.
 
-A replica that has fallen behind every log pulls a snapshot, chunk by chunk. The receiver asks for each chunk, of any
-replica that answers, so that a large snapshot never fills a connection that other messages need, and no sender keeps
-track of receivers. The sender takes a snapshot unless it has one that is new enough, and drops it when nobody has
-pulled for a while. The leader is asked last: it has other work.
+A replica that needs slots which no other replica still has in its log pulls a snapshot, chunk by chunk. The receiver
+asks for each chunk, of any replica that answers, so that a large snapshot never fills a connection that other messages
+need, and no sender keeps track of receivers. The sender takes a snapshot unless it has one that is new enough, and
+drops it when nobody has pulled for a while. The leader is asked last: it has other work.
 """
 
 from __future__ import annotations
@@ -46,11 +46,12 @@ KEEP_S = 10.0
 _LOG_SLOTS = 16384
 _PARTS_OF_FULL_LOG = 4
 
-#: The least pause after a trial.
+#: The minimum pause after a trial snapshot (see ``Trials``).
 _TRIAL_INTERVAL_S = 1.0
 #: The least pause after a snapshot that failed because an object's state could not be pickled.
 SNAPSHOT_RETRY_S = 5.0
-#: A trial's snapshot stays in memory if it has at most this size. Each multiple of the size adds this pause after it.
+#: A trial's snapshot stays in memory if it is at most ``_SMALL_BYTES`` long. The pause after a trial is ``_PAUSE_S``
+#: for each ``_SMALL_BYTES`` of the snapshot.
 _SMALL_BYTES = 1 << 20
 _PAUSE_S = 2.0
 
@@ -110,7 +111,10 @@ class SnapshotSource:
         return [(to, self._chunk(snapshot, 0)) for to, pull in waiting.items() if snapshot.slot > pull.above]
 
     def none(self) -> list[tuple[Member, SnapshotChunk]]:
-        """Return the answers that tell the waiting replicas to ask another, since no snapshot can be taken here."""
+        """Return a refusal for each waiting replica, because this replica cannot take a snapshot.
+
+        The waiting replicas then ask a different replica.
+        """
         waiting, self._waiting = self._waiting, {}
         return [(to, of_no_use(pull.above)) for to, pull in waiting.items()]
 
@@ -149,7 +153,10 @@ class SnapshotSink:
             self._restart()
 
     def tick(self, above: int, sources: tuple[Member, ...], now_s: float) -> list[tuple[Member, SnapshotPull]]:
-        """Return the request to send now, if any. A silent source is asked again, and later the next of ``sources``."""
+        """Return the ``SnapshotPull`` to send now, if any, for a snapshot beyond the slot ``above``.
+
+        A replica that does not answer is asked again. If it stays silent, the next replica in ``sources`` is asked.
+        """
         if self._source not in sources or now_s - self._heard_at_s > max(
             _PATIENCE * self._interval_s, self._patience_s
         ):
@@ -167,7 +174,7 @@ class SnapshotSink:
         return self._ask(above, now_s)
 
     def wait(self, source: Member, now_s: float) -> None:
-        """Be patient with a source that is taking a snapshot."""
+        """Extend the timeout for the sending replica, which has said that it is still taking the snapshot."""
         if source == self._source and now_s - self._chosen_at_s < _LONG_PATIENCE * self._interval_s:
             self._heard_at_s = now_s
             self._patience_s = self._interval_s * _SLOWER
@@ -215,17 +222,18 @@ class SnapshotSchedule:
     A snapshot is due:
 
     - When the log has grown by the size of the last snapshot, and by ``snapshot_log_bytes`` at least, so that writing
-      snapshots never costs more than writing the log. Each slot counts for more than its value, so that ``_LOG_SLOTS``
-      of them are enough: each was a commit on the disks, and is proposed and executed again after a restart.
+      snapshots never costs more than writing the log. Each slot counts with a fixed overhead, so that ``_LOG_SLOTS``
+      slots make a snapshot due however small they are. Every slot has cost a commit on the disks, and is proposed and
+      executed again after a restart.
     - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
       never: a full log takes no more commands, and is kept until snapshots cover it.
-    - When an epoch has begun, since the disks must hold what happened before it until the next view change may come.
+    - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
     - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
       start from such a disk alone.
     - After a verdict, so that a restart does not run into its fault again.
-    - When the last one ``is_missing``.
+    - When the last snapshot was removed or could not be written (``is_missing``).
 
-    The leader takes part only if fewer than two other replicas can do it: pickling delays everything else.
+    The leader takes these snapshots only if fewer than two other replicas can, because pickling delays everything else.
     """
 
     def __init__(self, config: Config) -> None:
@@ -267,9 +275,9 @@ class SnapshotSchedule:
         return has_grown or fills_up or self.durable_slot < needed_slot
 
     def begin(self, slot: int, learner: Learner) -> bool:
-        """Return whether to write a snapshot of this slot, taken for whatever reason, and record that writing begins.
+        """Return whether a snapshot of this slot should be written. If so, record that the write has begun.
 
-        What the log has grown by since the snapshot was taken counts for the next one.
+        Slots that were decided after the snapshot was taken count towards the next snapshot.
         """
         is_newer = slot > self.durable_slot or (self.is_missing and slot == self.durable_slot)
         if self._is_writing or not is_newer:
@@ -291,18 +299,18 @@ class SnapshotSchedule:
 
 
 class Trials:
-    """A follower's regular trials whether its state can be in a snapshot.
+    """Schedules a follower's trial snapshots, which check regularly that the state can still be pickled.
 
-    A method may put something unpicklable into its object. If that showed only once a replica is lost, no other could
-    replace it. So followers try regularly, and the status shows the result. They keep the last snapshot that succeeded,
-    if it is small. The log goes on from there, so a lost replica can be replaced all the same, and loses nothing that
-    the method did.
+    A method may put something unpicklable into its object. If nobody noticed until a replica is lost, no snapshot could
+    be taken for its replacement. So followers take trial snapshots, and the status shows the result. A follower keeps
+    its last successful snapshot if that is small. The log continues from that snapshot, so a lost replica can still be
+    replaced, without losing any effect of the method.
     """
 
     def __init__(self) -> None:
         #: Known reason why the state cannot be in a snapshot, or empty.
         self.failure = ""
-        #: The slot of the last trial. A leader does not try, and relies on what others have found later.
+        #: The slot of the last trial. A leader takes no trial snapshots, and relies on the followers' later results.
         self.seen_slot = 0
         #: The last snapshot that succeeded; None if there is none, or it is large.
         self.kept: Snapshot | None = None
@@ -310,7 +318,10 @@ class Trials:
         self._not_before_s = 0.0
 
     def is_due(self, replica: Replica, now_s: float) -> bool:
-        """Return whether to try now: there are new slots, or the last trial failed, and the pause is over."""
+        """Return whether a follower should take a trial snapshot now.
+
+        It should if the pause after the last trial is over, and either that trial failed or new slots were applied.
+        """
         is_worth_it = bool(self.failure) or replica.truncation.applied_slot > self.seen_slot
         return is_worth_it and not replica.is_leader and now_s >= self._not_before_s
 
@@ -337,10 +348,10 @@ class Trials:
 class StateKeeping:
     """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparing digests.
 
-    A replica that has fallen behind every log, or that a majority has found to be wrong, restores another's snapshot.
-    In the first case its log continues from there; in the second it still has the log, and executes it again from
-    there. While its state is wrong it does not lead, does not send or save its state, and what it saved before is set
-    aside.
+    A replica restores another replica's snapshot in two cases. If it needs slots that no log has any more, its log
+    continues from the snapshot. If a majority has found its state to be wrong, it keeps its log, and executes the slots
+    after the snapshot again. While its state is wrong it does not lead, and does not send or save its state. Its saved
+    snapshots are discarded.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a verdict
@@ -371,7 +382,7 @@ class StateKeeping:
 
     @property
     def is_wrong(self) -> bool:
-        """Whether a majority contradicts this replica's state, or it is out of step."""
+        """Whether this replica's state is wrong: it differs from a majority's, or contradicts a verdict."""
         return bool(self._right or self._in_step_from)
 
     @property
@@ -394,7 +405,7 @@ class StateKeeping:
     def failed(self, failure: str, now_s: float) -> None:
         """Record that no snapshot can be taken.
 
-        Waiting replicas get the last one that succeeded, if the log still continues from it.
+        Replicas that wait for a snapshot get the last successful snapshot instead, if the log still continues from it.
         """
         self.trials.failed(failure, self._replica.truncation.applied_slot, now_s)
         self._tried()
@@ -480,7 +491,10 @@ class StateKeeping:
         self._send_all(self._sink.tick(self._above(), sources, now_s))
 
     def _lead_if_alone(self, now_s: float) -> None:
-        """Let an out-of-step replica lead once no other has led for a while. Its state is then the ensemble's."""
+        """Let this replica lead although its state contradicts a verdict, if there has been no leader for a while.
+
+        Its state then becomes the state of the ensemble.
+        """
         replica = self._replica
         if replica.is_leader:
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
@@ -504,7 +518,10 @@ class StateKeeping:
         return self._source.pull(source, pull, log.first_slot, next_slot, now_s)
 
     def _above(self) -> int:
-        """Return the slot that a useful snapshot must be beyond; any will do if this replica's state is wrong."""
+        """Return the slot that a snapshot must be beyond to be useful to this replica.
+
+        If this replica's state is wrong, the snapshot may be older than that state.
+        """
         if self.is_wrong:
             return self._in_step_from - 1
         stopped = self._stopped_slot()

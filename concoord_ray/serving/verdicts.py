@@ -39,12 +39,15 @@ class Verdicts:
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: Verdict) -> None:
-        """Queue a fault from outside the log, to be proposed. A follower ignores it: it will be found again."""
+        """Queue a fault that a snapshot or a comparison of digests has found, to be proposed as a verdict.
+
+        A follower ignores the fault, which will be found again.
+        """
         if self._replica.is_leader and fault not in self._reported:
             self._reported.append(fault)
 
     def is_survived(self) -> bool:
-        """Return whether another replica has executed the slot at which this one waits."""
+        """Return whether another replica has executed the slot at which this replica's executor has a fault."""
         replica, fault = self._replica, self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
             return False
@@ -52,7 +55,7 @@ class Verdicts:
         return any(each.applied_slot > fault.slot and peer.index in replica.view.replicas for peer, each in progress)
 
     def tick(self, now_s: float) -> None:
-        """Notice a new leadership, which has to propose again what the last one may have lost."""
+        """Check for a change of leadership. A new leader proposes its verdict again, in case that was lost."""
         replica = self._replica
         leadership = (replica.view.epoch, replica.leader.ballot) if replica.is_leader else None
         if leadership != self._leadership:
@@ -84,7 +87,7 @@ class Verdicts:
         return now_s - self._leads_since_s >= self._config.election_timeout_s
 
     def _complete(self, fault: Verdict) -> Verdict:
-        """Return a fault as a verdict for the log: with a slot, and with the calls that may have been answered."""
+        """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered."""
         replica, below = self._replica, self._answered_below()
         if fault.slot == OUTSIDE_LOG:
             return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
