@@ -76,10 +76,10 @@ _EXCESS = 2
 #: ... unless they are smaller than this.
 _SMALL_BYTES = 1 << 10
 
-#: The most by which one object's timers may grow in number in one slot. Timers that each set two more would otherwise
-#: stop the ensemble, although no single callback exceeds ``method_timeout_s``.
+#: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
+#: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
 _MAX_TIMER_GROWTH = 50_000
-#: The timers are searched for those of deleted objects so seldom that each deletion pays for a look at this many.
+#: The timers of deleted objects are removed in bulk, once there has been a deletion for every this many timers.
 _TIMERS_PER_DELETION = 32
 
 #: Maximum length of ``Batch.crowded``.
@@ -161,7 +161,7 @@ class Calls(Host):
     # Limits on unacknowledged answers. The log says whose calls are refused, so every replica refuses the same ones.
 
     def refusal(self) -> Answer:
-        """Return the answer to a call of a session that the batch lists in ``crowded``."""
+        """Return the ``Overloaded`` refusal for a call whose session has too many unacknowledged results."""
         config = self._config
         text = (
             f"Too many results are kept that their callers have not acknowledged: for this process "
@@ -210,7 +210,7 @@ class Calls(Host):
     # Sessions.
 
     def open_session(self, entry: Entry, command: OpenSession) -> None:
-        """Open a session. A retry, which has the same nonce as its seq, gets the id of the session that it opened."""
+        """Open a session. The entry's seq is a nonce: a retry with the same nonce gets the same session's id."""
         state = self.state
         session_id = state.session_of_nonce.get(entry.seq)
         if session_id is None and len(state.sessions) >= self._config.max_sessions:
@@ -278,12 +278,18 @@ class Calls(Host):
         self._strip(session, Scope(session.id, task), session.parked.values())
 
     def after_method(self, session: Session, seq: int, scope: Scope) -> None:
-        """Apply the end of a Ray task to one of its calls whose method has just run, if the task has ended before."""
+        """Clean up after a method that has run for a Ray task which has already ended.
+
+        Whatever the call has acquired is released. If the call waits to acquire something, it is cancelled.
+        """
         if scope.task in session.ended_tasks:
             self._strip(session, scope, [session.parked[seq]] if seq in session.parked else [])
 
     def _strip(self, session: Session, scope: Scope, parked: Iterable[Waiter]) -> None:
-        """Leave an ended task no grant and no ``parked`` call that waits for one, in the order of ``end_session``."""
+        """Release an ended task's grants, and cancel its calls in ``parked`` that wait for a grant.
+
+        The steps are in the same order as in ``end_session``.
+        """
         own = [waiter for waiter in parked if waiter.owner.scope == scope]
         self._tell_losing(session, [scope])
         waiters = [waiter for waiter in own if self.waits(waiter) and waiter.primitive._would_hold(waiter)]
@@ -338,8 +344,8 @@ class Calls(Host):
     def withdraw(self, waiters: Collection[Waiter]) -> None:
         """Take waiters out of their queues for good. Their calls still have to be answered.
 
-        All waiters leave before the first primitive is told. Otherwise that primitive might grant something to one of
-        the waiters that are about to leave.
+        All waiters are removed before any primitive's ``_gone`` hook is called. Otherwise that primitive might grant
+        something to one of the waiters that are about to leave.
         """
         for waiter in waiters:
             self.unpark(self.state.sessions[waiter.session], waiter.seq)
@@ -411,14 +417,15 @@ class Calls(Host):
     def cancel_timers_of(self, object_id: int) -> None:
         """Cancel the timers that a failed constructor has set.
 
-        They would ring if its group lives on, which it does if other objects were among the constructor's arguments.
+        The timers would otherwise fire if the object's group survives. It does survive if other objects were among the
+        constructor's arguments.
         """
         for each in self.state.timers.live() if self.state.objects.group(object_id) else ():
             if type(each.primitive) is Timer and owner_of(each) == object_id:
                 each.deadline_ns = None
 
     def drop_alarms_of_deleted(self, count: int) -> None:
-        """Drop the alarms of deleted objects, which would keep them in memory. ``count`` objects were just deleted.
+        """Record that ``count`` objects were deleted, and drop their alarms, which would keep them in memory.
 
         This takes a look at every timer, so with many timers it is done only after many deletions.
         """
@@ -447,13 +454,16 @@ class Calls(Host):
 
     @override
     def changing(self) -> None:
-        """In the log every change is allowed."""
+        """Do nothing: a command from the log may change the state, unlike a read."""
 
     @override
     def random(self) -> random.Random:
-        """The seed consists of the ensemble, the slot, the object, and the object's earlier draws in this slot.
+        """Return a new random generator that is seeded alike on every replica.
 
-        It does not depend on other objects' draws, so a verdict that skips their calls changes no numbers here.
+        The seed consists of the ensemble, the slot, the object, and the number of its earlier draws in this slot.
+
+        Other objects' draws do not affect the seed, so a verdict that skips their calls changes no numbers of this
+        object.
         """
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1

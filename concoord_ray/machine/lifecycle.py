@@ -143,7 +143,7 @@ class Lifecycle:
         return value(existing)
 
     def _collect(self, object_ids: Iterable[int]) -> None:
-        """Delete the objects that nothing refers to, now that these have lost their last handles or were deleted."""
+        """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted."""
         state = self._calls.state
         garbage: dict[int, None] = {}
         for object_id in object_ids:

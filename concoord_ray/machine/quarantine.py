@@ -72,7 +72,7 @@ class CannotExecute(Exception):
 
 
 class Scratch(Protocol):
-    """A second state machine, in which an incident is replayed."""
+    """A temporary state machine that replays a stored part of the log (an ``Incident``) when an object is resumed."""
 
     calls: Calls
 
@@ -109,12 +109,15 @@ class Quarantines:
         return tuple(_described(info, case.verdict) for info, case in found if info is not None)
 
     def has_kept_calls(self, object_id: int) -> bool:
-        """Return whether an object has kept calls. It must not be collected then: they may store it in another."""
+        """Return whether a quarantined object has answered calls that it has yet to replay.
+
+        Such an object must not be garbage collected, because those calls may store it in another object.
+        """
         case = self._state.cases.get(object_id)
         return case is not None and case.incident != 0
 
     def tidy(self) -> None:
-        """Forget the cases of objects that are deleted or thawed, and the incidents that no object needs."""
+        """Drop the ``QuarantineCase`` of each deleted or thawed object, and each ``Incident`` that no object needs."""
         state = self._state
         ended = {each for each in state.cases if not (self._objects.info(each) and is_frozen(self._calls, each))}
         waiting = {case.component for each, case in state.cases.items() if case.incident and each not in ended}
@@ -131,7 +134,10 @@ class Quarantines:
     # Verdicts.
 
     def begin_slot(self, batch: Batch, verdicts: Sequence[Verdict]) -> None:
-        """Add a slot, and the verdicts about it, to the incidents that cover it. Begin or end incidents there."""
+        """Record a slot, and the verdicts about it, in each ``Incident`` that covers the slot.
+
+        A verdict that keeps calls for a later replay opens an incident. Incidents that end at this slot are closed.
+        """
         incidents = self._state.incidents
         for verdict in verdicts:
             if verdict.keeps_calls and verdict.answered_below not in incidents:
@@ -177,7 +183,10 @@ class Quarantines:
                 self._refusal = _refusal(verdict, command)
 
     def intercept(self, command: Command) -> Answer | None:
-        """Return the answer to a command that a verdict refuses, or that becomes a kept call. Otherwise return None."""
+        """Return the answer to a command that must not execute now, or None if it may execute.
+
+        A command does not execute if a verdict refuses it, or if it is kept to be replayed when its object is resumed.
+        """
         objects, verdict = self._objects, self._creation_at_fault
         if verdict is not None and not verdict.keeps_calls:
             objects.next_id += 1
@@ -235,7 +244,10 @@ class Quarantines:
                 omit.add(error.object_id)
 
     def _keep_call(self, involved: Sequence[int], verdict: Verdict) -> None:
-        """Count a kept call. It may have changed every object that it names, so all of them join one component."""
+        """Record a call that is kept for a later replay, and quarantine all objects that it involves.
+
+        The call may have changed any of them, so they get the same ``QuarantineCase.component`` and resume together.
+        """
         cases = self._state.cases
         for each in involved:
             self._quarantine(each, verdict)
@@ -246,7 +258,7 @@ class Quarantines:
                 case.component = min(components)
 
     def _close(self, incident: int) -> None:
-        """End the recording of an incident, and detach it from the objects that have no kept calls in it."""
+        """Stop adding slots to an ``Incident``, and detach it from the objects that have no calls to replay."""
         cases = [case for case in self._state.cases.values() if case.incident == incident]
         called = {case.component for case in cases if case.calls}
         for case in cases:
@@ -262,7 +274,10 @@ class Quarantines:
     # Ending a quarantine.
 
     def resume(self, object_id: int) -> Answer:
-        """Execute the kept calls of an object and of its component, and thaw them all. Raises CannotExecute."""
+        """End an object's quarantine: replay the calls that were kept for it, and thaw it. Raises CannotExecute.
+
+        All objects with the same ``QuarantineCase.component`` are resumed with it.
+        """
         if self._objects.info(object_id) is None:
             return no_such_id(object_id)
         self.catch_up(object_id)
@@ -276,7 +291,10 @@ class Quarantines:
         return value(None)
 
     def discard_calls(self, object_id: int) -> int:
-        """Drop the kept calls of an object and its component, and return their number."""
+        """Drop the calls that a quarantined object has yet to replay, and return their number.
+
+        This covers all objects with the same ``QuarantineCase.component``.
+        """
         count = 0
         for case in self._component(object_id).values():
             count += case.calls
@@ -284,7 +302,10 @@ class Quarantines:
         return count
 
     def catch_up(self, object_id: int) -> None:
-        """Execute the kept calls of an object and its component, which stay frozen. Raises CannotExecute."""
+        """Replay the calls that were kept for a quarantined object, but leave it frozen. Raises CannotExecute.
+
+        This covers all objects with the same ``QuarantineCase.component``.
+        """
         component = self._component(object_id)
         key = component[object_id].incident if component else 0
         if not key:
@@ -333,7 +354,7 @@ def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotE
 
 
 def unreadable_fault(state: ReplicatedState) -> CannotExecute:
-    """Return a fault that names the first unreadable object, and all that are unreadable for the same reason."""
+    """Return a fault for the first object that could not be unpickled, and all that failed for the same reason."""
     reasons = state.unreadable
     first, reason = next(iter(reasons.items()))
     info = state.objects.info(first)
@@ -372,7 +393,7 @@ def _described(info: ObjectInfo, verdict: Verdict) -> Quarantine:
 
 
 def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
-    """Return the error for every call of a quarantined object, and of the ``others`` that share its state."""
+    """Return the error that calls of a quarantined object get. ``others`` counts the objects that share its state."""
     target = "handle" if info.name is None else repr(info.name)
     sharing = f" So are the objects that share state with it ({others})." if others else ""
     calls = ""

@@ -85,7 +85,10 @@ _decode_core = msgspec.msgpack.Decoder(_Core).decode
 
 @without_collections()
 def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Collection[int] = ()) -> ChunkedBytes:
-    """Take a snapshot, without the data of loaded groups that have a member in ``omit``. Raises SnapshotFailed."""
+    """Take a snapshot. Raises SnapshotFailed.
+
+    The data of a loaded group are left out if the id of one of its objects is in ``omit``.
+    """
     table = state.objects
     draft = _Draft(table, host, omit)
     try:
@@ -212,7 +215,10 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
 
 @without_collections()
 def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
-    """Unpickle the groups that are not frozen. Those that fail, or have a member in ``skip``, become ``unreadable``."""
+    """Unpickle the groups that are not frozen.
+
+    If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
+    """
     table = state.objects
     reader, skipped = Reader(table.library, host), frozenset(skip)
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]

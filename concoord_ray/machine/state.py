@@ -73,7 +73,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     next_session: int = 1
     #: The highest fencing token so far.
     last_token: int = 0
-    #: The size that users asked for, and the slot of their last ``Resize``; None and -1 if they never did.
+    #: The numbers of acceptors and replicas that the last ``Resize`` asked for, and its slot. None and -1 if there was
+    #: no ``Resize``.
     size: Size | None = None
     resized_slot: int = -1
     #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
@@ -147,7 +148,10 @@ class ReplicatedState(_PlainState, kw_only=True):
         return InboundReferences(self.sessions, self.timers, self.grants)
 
     def note_holders(self, groups: Iterable[Group]) -> None:
-        """Update ``frozen_with_holders``: add those of ``groups`` that belong there, and drop those that do not."""
+        """Update ``frozen_with_holders``, the list of frozen groups in which a session holds something.
+
+        The groups already in the list are checked again, and ``groups`` are the candidates to add.
+        """
         groups = (*self.frozen_with_holders, *groups)
         self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
 
@@ -156,7 +160,10 @@ class ReplicatedState(_PlainState, kw_only=True):
         self.has_user_code = any(code.stored.python for code in self.objects.library.codes.values())
 
     def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
-        """Return the state without its objects, with ``key_of(target)`` in place of each target."""
+        """Return the state, without its objects, in the form that a snapshot stores.
+
+        Each reference to something inside an object, such as a waiter or a held lock, is replaced by its ``key_of``.
+        """
         return StoredState(
             **_plain_fields(self),
             sessions=[_stored_session(each, key_of) for each in self.sessions.values()],
@@ -169,7 +176,10 @@ class ReplicatedState(_PlainState, kw_only=True):
 
     @classmethod
     def from_stored(cls, stored: StoredState, objects: ObjectTable) -> ReplicatedState:
-        """Undo ``to_stored``. Each target is a ``Stub`` until its group is loaded."""
+        """Rebuild the state from the result of ``to_stored``.
+
+        Each reference to something inside an object is a ``Stub`` until that object's group is loaded.
+        """
         stubs: dict[TargetKey, Any] = {}
 
         def stub_of(key: TargetKey) -> Any:

@@ -98,7 +98,11 @@ class StateMachine:
     """Executes the slots and reads of one ensemble, and takes and restores snapshots of its state."""
 
     def __init__(self, ensemble: str, config: Config | None = None, *, generation: int = 0) -> None:
-        """``generation`` is the time of the last recovery in seconds, or 0. Later ones have higher fencing tokens."""
+        """Create a state machine with an empty state.
+
+        ``generation`` is the time of the last recovery in seconds, or 0. A higher generation gives higher fencing
+        tokens.
+        """
         self._config = config = config or Config()
         self.calls = calls = Calls(ensemble, config)
         self._first_token = calls.state.last_token = generation << _GENERATION_SHIFT
@@ -149,7 +153,7 @@ class StateMachine:
 
     @property
     def generation(self) -> int:
-        """The recovery that the highest fencing token so far belongs to."""
+        """The generation (the time of a recovery in seconds, or 0) in which the highest fencing token was issued."""
         return self.state.last_token >> _GENERATION_SHIFT
 
     # Slots.
@@ -460,7 +464,7 @@ class StateMachine:
     def snapshot(self, extra: bytes = b"", omit: Collection[int] = ()) -> ChunkedBytes:
         """Return a snapshot of the state, for ``restore``, with ``extra`` in its header. Call it between two slots.
 
-        Loaded groups with a member in ``omit`` are written without their data. Raises SnapshotFailed, which names an
+        Loaded groups with an object in ``omit`` are written without their data. Raises SnapshotFailed, which names an
         object, if another group contains something that cannot be pickled.
         """
         return snapshot.write(self.state, self.calls, extra, omit)
@@ -468,8 +472,9 @@ class StateMachine:
     def restore(self, data: bytes | ChunkedBytes, skip: Collection[int] = (), *, load: bool = True) -> None:
         """Replace the state by a snapshot of the same ensemble, as if every slot below it had been executed here.
 
-        A group that cannot be loaded, or has a member in ``skip``, stays pickled and is listed in ``state.unreadable``.
-        Without ``load`` all groups stay pickled, and the state machine is good only for taking another snapshot.
+        A group that cannot be loaded, or has an object in ``skip``, stays pickled and is listed in
+        ``state.unreadable``. Without ``load`` all groups stay pickled, and the state machine is good only for taking
+        another snapshot.
 
         ``take_applied`` then reports the snapshot's sessions as opened, and those that existed only here as ended.
         Raises SnapshotUnusable; the state is then unchanged.
