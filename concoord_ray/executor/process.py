@@ -127,9 +127,9 @@ def _note_collection(phase: str, _: Any) -> None:
 def main(socket_descriptor: int, marker_descriptor: int) -> None:
     """Serve the replica until it closes the connection. Standard input has the arguments of ``RequestHandler``.
 
-    Standard input then stays open for as long as the replica lives. The first process to see it close kills all of
-    the replica's executor processes, which form one process group. One of them may be stuck in a method, and would
-    never notice by itself.
+    Standard input then stays open for as long as the replica lives. The first process to see it close kills all of the
+    replica's executor processes, which form one process group. This is needed because an executor may be stuck in a
+    method, and would never notice by itself.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.
