@@ -28,8 +28,8 @@ Exactly once:
   A waiting call keeps its place in the queue. Calls that were in flight together may execute in another order.
 - R9. A call ends with ``QuorumLost`` only if it was never sent to a leader, so that a retry is safe. If it may have
   executed, it ends with ``OutcomeUnknown``.
-- R10. What a method changed before it raised stays changed, on every replica alike, as with a local object. An
-  executor that runs out of memory, or lacks a library, stops instead of answering, because the other replicas may
+- R10. What a method changed before it raised stays changed, on every replica alike, as with an ordinary Python object.
+  An executor that runs out of memory, or lacks a library, stops instead of answering, because the other replicas may
   not have that problem.
 
 Reads and time:

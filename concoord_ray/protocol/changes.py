@@ -17,18 +17,21 @@ V = TypeVar("V")
 class Change(Generic[K, V]):
     """One change of a ``Map`` or an ``AtomicReference``."""
 
-    #: One more than that of the object's previous change. ``watch(after=version)`` resumes here.
+    #: The object's version after this change; each change adds 1. ``watch(after=version)`` resumes after this change.
     version: int
     #: None for an ``AtomicReference``.
     key: K
-    #: The new value; None if the entry is deleted.
+    #: The new value; None if the item is deleted.
     value: V | None
-    #: Whether the entry was removed, or has expired.
+    #: Whether the item was removed, or has expired.
     deleted: bool = False
 
 
 class Watch(ABC, Generic[K, V]):
-    """The changes of one object, for ``for`` or ``async for`` in one thread or task. It need not be closed."""
+    """An iterator over the changes of one object, for use with ``for`` or ``async for``.
+
+    Use it in one thread or task only. It does not need to be closed.
+    """
 
     #: The version of the last change that the watch has yielded; at first, the version that it starts after.
     version: int

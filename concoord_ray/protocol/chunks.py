@@ -30,7 +30,7 @@ class ChunkedBytes:
 
     @classmethod
     def of(cls, data: bytes | ChunkedBytes) -> ChunkedBytes:
-        """Return the same bytes as chunked bytes."""
+        """Wrap ``bytes`` in a ``ChunkedBytes`` without copying. A ``ChunkedBytes`` is returned as it is."""
         return data if isinstance(data, ChunkedBytes) else cls((data,))
 
     def __len__(self) -> int:
@@ -55,7 +55,7 @@ class ChunkedBytes:
             return len(octets)
 
     def cut(self, begin: int, size: int) -> bytes:
-        """Return up to ``size`` bytes from an offset on; fewer at the end."""
+        """Return the ``size`` bytes that start at the offset ``begin``, or fewer if the data end earlier."""
         return b"".join(self._parts(begin, size))
 
     def section(self, begin: int, size: int) -> ChunkedBytes:
@@ -85,7 +85,7 @@ class ChunkedBytes:
 
 
 class ChunkedReader:
-    """The file methods that ``pickle.Unpickler`` calls."""
+    """A read-only file over a ``ChunkedBytes``, with just the methods that ``pickle.Unpickler`` calls."""
 
     __slots__ = ("_at", "_chunks")
 

@@ -20,7 +20,7 @@ from msgspec.structs import astuple, replace
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.tags import stored
 
-#: Above this size, avoiding a copy of a command or batch saves more time than the detour costs.
+#: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
 LARGE_BYTES = 256 << 10
 #: Values of ``Verdict.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
@@ -66,9 +66,10 @@ class FaultKind(IntEnum):
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
-    """A fault of user code. In the log, it quarantines its objects from just before ``entry`` of ``slot`` on.
+    """A record of a fault in user code. Once it is in the log, it quarantines ``objects``.
 
-    That slot may be earlier than the one that carries the verdict (Rule R21).
+    The quarantine takes effect just before the entry at fault, which has the index ``entry`` in the slot ``slot``. That
+    slot may be earlier than the slot that carries the verdict (Rule R21).
     """
 
     objects: tuple[int, ...]
@@ -78,7 +79,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="t
     slot: int = OUTSIDE_LOG
     entry: int = BEFORE_ENTRIES
     kind: FaultKind = FaultKind.OTHER
-    #: Whether the fault is missing code or data. Another replica may have them, as may this one before a restart.
+    #: Whether the fault is missing code or data. Another replica may have what is missing, and this replica may have
+    #: had it before a restart.
     is_missing_code: bool = False
     #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
     answered_below: int = 0
@@ -224,7 +226,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     help: dict[str, Help] = {}
     #: The module that defines it.
     module: str = ""
-    #: A digest of its source text, which unlike ``class_id`` is equal under every Python; empty if unknown.
+    #: A hash of its source text, which unlike ``class_id`` is equal under every Python; empty if unknown.
     source: bytes = b""
     #: The minor version of the Python that sent it.
     python: int = 0
@@ -303,7 +305,10 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
 
 
 class Acknowledge(_Command, frozen=True, array_like=True, tag=8):
-    """Carry the entry's acks and nothing else. Its own reply needs no acknowledgement."""
+    """A command that does nothing. A client sends it only to deliver the acknowledgements in ``Entry.acks``.
+
+    The reply to this command needs no acknowledgement.
+    """
 
 
 class Lookup(_Command, frozen=True, array_like=True, tag=9):
@@ -395,7 +400,7 @@ class Keeping(IntEnum):
     LETS_GO = 2
     #: Keep the objects until they are deleted explicitly.
     FOR_GOOD = 3
-    #: Take over the references of the process's last session.
+    #: Move the references of the process's previous session to its new session.
     GOES_ON = 4
 
 
@@ -404,11 +409,12 @@ OWN = 0
 
 
 class Keep(_Command, frozen=True, array_like=True, tag=17):
-    """Change the references of ``session``'s process to nameless objects, which are deleted when nothing refers to
-    them.
+    """Record a change in which nameless objects the process of ``session`` has handles of.
 
-    It changes the references in ``holds``, or all if that is empty. A retry is harmless. ``store.sessions`` has the
-    rules.
+    A nameless object is deleted when nothing refers to it any more.
+
+    ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. A
+    retry is harmless. ``store.sessions`` has the rules.
     """
 
     session: int
@@ -488,7 +494,8 @@ class Outcome(IntEnum):
     REFUSED = 2
 
 
-#: Shortcuts for the path of every call. Up to Python 3.11, looking up an enum's member takes as long as three calls.
+#: Shortcuts for the path of every call. Up to Python 3.11, looking up an enum member takes as long as three function
+#: calls.
 PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
 
 
@@ -576,7 +583,10 @@ def decode_outline(value: bytes) -> Batch:
 
 
 def has_raised(fault: Verdict, later: Iterable[Batch]) -> bool | None:
-    """Return whether a call of the fault's object and slot raised on the leader; None if later batches do not say."""
+    """Return whether the leader saw a call raise in the fault's slot and on the fault's object.
+
+    The leader records this in the ``later`` batches. Returns None if they do not cover that slot.
+    """
     batch = next((each for each in later if each.applied_below > fault.slot), None)
     if batch is None or fault.slot < batch.applied_below - batch.checked_slots:
         return None

@@ -31,7 +31,7 @@ class Execute(_JobMessage, tag=1):
 
 
 class Executed(_JobMessage, tag=2):
-    """The results of a job. It may have ended before its last slot or read."""
+    """The response to ``Execute`` or ``Restore``. An ``Execute`` may have stopped before its last slot or read."""
 
     applied: Applied | None
     #: One for each read that ran; None if it has to run again later.
@@ -39,7 +39,7 @@ class Executed(_JobMessage, tag=2):
 
 
 class Fork(_JobMessage, tag=3):
-    """Start a copy of this process, on the socket and marker file that come with the message."""
+    """Fork the executor. The child uses the socket and the marker file whose descriptors come with this message."""
 
 
 class Forked(_JobMessage, tag=4):

@@ -41,7 +41,7 @@ class Position(NamedTuple):
 
 
 class Marker:
-    """Writes positions to ``memory``. The executor keeps ``slot`` and ``entry`` up to date."""
+    """Records in ``memory`` which user code is running. The executor keeps ``slot`` and ``entry`` up to date."""
 
     __slots__ = ("_blamed", "_step", "entry", "memory", "slot")
 
@@ -69,12 +69,12 @@ class Marker:
         self.memory[SIZE_BYTES - 1] = is_running
 
     def position(self) -> Position:
-        """Return the last mark."""
+        """Return what the last call of ``mark`` has recorded."""
         return position_in(self.memory)
 
 
 def position_in(memory: Any) -> Position:
-    """Return the last position that a marker has written."""
+    """Decode the memory of a ``Marker``, which says what user code was started last."""
     step, slot, entry, object_id, method, kind = _LAYOUT.unpack_from(memory)
     name, is_collecting = method.rstrip(b"\0").decode(errors="ignore"), bool(memory[SIZE_BYTES - 1])
     return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting)

@@ -16,7 +16,10 @@ MOST_BYTES = 1 << 20
 @stored("Holder")
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """One holder: ``process`` is its program, pid and host, ``owner`` its thread or task there."""
+    """A holder of a lock or a permit.
+
+    ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
+    """
 
     process: str
     session: int
@@ -25,7 +28,7 @@ class Holder:
     for_s: float
     #: The fencing token of its grant, if there is one.
     token: int | None = None
-    #: Levels of an RLock, or permits of a semaphore.
+    #: How many times the holder has acquired an RLock, or how many permits of a semaphore it holds.
     depth: int = 1
     #: The name that it gave when it acquired, None if none.
     name: str | None = None
@@ -49,7 +52,7 @@ class Waiting:
 @stored("Inspection")
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """One primitive at one moment. ``waiting`` is in the order in which calls will be served."""
+    """The holders and waiting calls of one primitive. ``waiting`` is in the order in which calls will be served."""
 
     #: The primitive's repr.
     primitive: str
@@ -61,7 +64,10 @@ class Inspection:
 
 @dataclass(frozen=True, slots=True)
 class ObjectUse:
-    """The holders of one object and the calls that wait in it. Both are counted, and the first of each are listed."""
+    """The holders of one object, and the calls that wait in it.
+
+    ``n_holders`` and ``n_waiting`` are the full counts. ``holders`` and ``waiting`` may list only the first few.
+    """
 
     object_id: int
     #: None if the object is nameless.
@@ -104,7 +110,7 @@ class SessionUses:
 
 @dataclass(frozen=True, slots=True)
 class ObjectReport:
-    """One object at one moment."""
+    """A description of one object: its class, its state as text, its size, and who holds or waits for it."""
 
     info: ObjectInfo
     #: "module.Class" of the object.

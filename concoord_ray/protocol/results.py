@@ -73,9 +73,9 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The ensemble time of the next deadline; None if there is none.
     next_deadline_ns: int | None = None
     replies: list[Reply] = []
-    #: The size that users asked for, None if they never did.
+    #: The numbers of acceptors and replicas that the last ``Resize`` asked for. None if there was no ``Resize``.
     size: Size | None = None
-    #: The slot of their last ``Resize``, -1 if there was none.
+    #: The slot of the last ``Resize``, -1 if there was none.
     resized_slot: int = -1
     #: This replica's digests for the divergence checks among these slots.
     digests: list[DigestReport] = []

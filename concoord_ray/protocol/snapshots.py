@@ -38,7 +38,10 @@ _PREFIX = struct.Struct(">4sHI")
 
 
 class SnapshotUnusable(StorageError):
-    """The bytes are no snapshot of this ensemble that this process can restore. Nothing was changed."""
+    """This process cannot restore the snapshot: it is damaged, of another format, or of another ensemble.
+
+    Nothing was changed.
+    """
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
