@@ -22,7 +22,8 @@ class BlockingConnection:
         """Connect and run the handshake. Both, and every later ``receive``, must end within ``timeout_s`` from now.
 
         Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails. Frames
-        that arrive in the same read as the end of the handshake are dropped: the peer's greeting must be dispensable.
+        that arrive in the same read as the end of the handshake are dropped: the caller must not depend on what the
+        peer sends first.
         """
         self._until_s = time.monotonic() + timeout_s
         self._parser = FrameParser(max_frame_bytes)

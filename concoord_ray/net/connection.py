@@ -1,9 +1,9 @@
 """One connection: its handshake, then frames in both directions, with coalesced writes and a bounded send queue.
 
-One read is one ``Handler.received`` with every payload that it completed. All that is sent in one turn of the event
-loop is one ``transport.write``; a lone frame may skip the queue (``send_now``). Large payloads leave in pieces, so that
-small ``urgent`` frames can overtake them. Otherwise heartbeats would wait behind 50 MB, the peer would take the sender
-for dead, and the sender's successor would send the 50 MB again.
+Each read from the socket leads to one call of ``Handler.received``, with every payload that the read completed. All
+frames that are sent in one turn of the event loop go out in one ``transport.write``; a lone frame may skip the queue
+(``send_now``). Large payloads leave in pieces, so that small ``urgent`` frames can overtake them. Otherwise heartbeats
+would wait behind 50 MB, the peer would take the sender for dead, and the next leader would send the 50 MB again.
 
 Invariants:
 
@@ -38,7 +38,7 @@ class Flushable(Protocol):
 
 
 class WriteCoalescer:
-    """Writes the frames that the connections of one event loop send in one turn together.
+    """Delays the writes of an event loop's connections, so that the frames of one turn are written together.
 
     Frames sent while a read is being handled are written when its handler returns, all others at the end of the turn.
     Writing early saves a pass through the selector: a third of the latency of an echo on uvloop.
@@ -94,7 +94,7 @@ logger = logging.getLogger(__name__)
 
 #: Size of one write while more data is queued: large enough to cost little, small enough to be overtaken soon.
 _PIECE_BYTES = 128 << 10
-#: A sender that can wait does so while more than this is queued.
+#: ``has_room`` is False while more than this is queued. Senders that can hold data back then wait.
 _SEND_WINDOW_BYTES = 16 << 20
 #: A connection with more than this in its queue is cut.
 _MAX_SEND_BUFFER_BYTES = 256 << 20
@@ -105,27 +105,27 @@ class SlowPeer(ConcoordError):
 
 
 class Handler(Protocol):
-    """The layer above. Called on the event loop; must not block."""
+    """The callbacks that receive a connection's events. They run on the event loop, and must not block."""
 
     def opened(self, connection: Connection) -> None:
-        """Take a new connection; ``connection.peer`` is authenticated."""
+        """Handle a new connection; ``connection.peer`` is authenticated."""
 
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
-        """Take every payload that one read completed, in order."""
+        """Handle the payloads that one read completed, in order."""
 
     def closed(self, connection: Connection, error: Exception | None) -> None:
         """Note the end of a connection. ``error`` is None if one of the two sides closed it normally."""
 
 
 class SendPosition(NamedTuple):
-    """A position in the stream of bytes that a connection sends."""
+    """An offset in the stream of bytes that a connection sends."""
 
     connection: Connection
     position: int
 
     @property
     def has_passed(self) -> bool:
-        """Whether everything before it has certainly left this process, or never will."""
+        """Whether all bytes before this offset have certainly left this process, or never will."""
         return not self.connection.is_open or self.connection.left_bytes >= self.position
 
 
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
         return self._written_bytes - self._transport.get_write_buffer_size()
 
     def send_position(self) -> SendPosition:
-        """Return the position after everything that was sent until now."""
+        """Return the offset after the last byte that was queued so far."""
         return SendPosition(self, self._written_bytes + self._queued_bytes - self._urgent_bytes)
 
     @property
@@ -212,7 +212,10 @@ class Connection(asyncio.Protocol):
         return waiting <= _SEND_WINDOW_BYTES
 
     def when_room(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, in a later turn of the loop, when the queue is written. Replaces an earlier one."""
+        """Call ``callback`` once, in a later turn of the loop, when the send queue has been written.
+
+        This replaces any earlier callback that has not been called yet.
+        """
         self._room_wanted = callback
 
     def begin(self, data: bytes) -> None:
@@ -280,7 +283,7 @@ class Connection(asyncio.Protocol):
         self._tell_room()
 
     def pause_reading(self) -> None:
-        """Let the peer's frames wait in the network. Those of the last read are still delivered."""
+        """Stop reading from the socket. Frames that were already read are still delivered."""
         if not self._reading_paused and not self._closing:
             self._reading_paused = True
             self._transport.pause_reading()
@@ -369,7 +372,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
 
     def _take_piece(self) -> bytes:
-        """Dequeue all urgent frames and about one piece of the others."""
+        """Remove and return all urgent frames, followed by about ``_PIECE_BYTES`` of the ordinary queue."""
         parts: list[bytes | memoryview] = [*self._urgent]
         self._urgent.clear()
         self._written_bytes -= self._urgent_bytes
@@ -442,8 +445,8 @@ class HandshakeTransport(asyncio.Protocol):
     """Runs one handshake over one transport. Calls ``settled`` exactly once, before ``Handler.opened``.
 
     It is the transport's protocol until both sides are authenticated, then hands the transport to a new ``Connection``.
-    So the hot path there needs no code for handshakes. No frame above ``_MAX_HANDSHAKE_FRAME_BYTES`` is buffered before
-    that.
+    So ``Connection`` needs no code for handshakes on its hot path. Until then, no frame above
+    ``_MAX_HANDSHAKE_FRAME_BYTES`` is buffered.
     """
 
     def __init__(

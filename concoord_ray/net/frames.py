@@ -20,7 +20,8 @@ _PIECE = 1 << 31
 _LAST = 1 << 30
 #: Without ``_PIECE``, the second bit marks the head of an ``Attached``.
 _HEAD = _LAST
-#: Parts of a payload below this size, or below a quarter of their read, are copied: a view keeps the whole read alive.
+#: Parts of a payload below this size, or below a quarter of their read, are copied: a memoryview would keep the whole
+#: read in memory.
 _KEPT_BYTES = 16 << 10
 pack_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
@@ -100,8 +101,8 @@ class FrameParser:
 
     A frame is a 4-byte big-endian length, then that many bytes of payload. A large payload may be sent in pieces, each
     with its own length, whose highest bit says that it is a piece, and the next bit whether it is the last. Whole
-    frames may stand between the pieces of a payload, pieces of another payload may not. A length with only the second
-    bit set marks the head of an ``Attached``. The pieces that follow it are its value.
+    frames may come between the pieces of a payload, but pieces of another payload may not. A length with only the
+    second bit set marks the head of an ``Attached``. The pieces that follow the head are its value.
 
     - A payload has between one byte and the limit. Any other length is rejected as soon as its four bytes are there,
       before anything is buffered for it. After a violation neither parser nor connection is used again.
