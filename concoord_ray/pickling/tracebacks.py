@@ -31,7 +31,7 @@ def with_source(code: CodeType) -> CodeType:
 
 @functools.lru_cache(maxsize=4096)
 def _with_source(code: CodeType, file: str) -> CodeType:
-    """``file`` is part of the cache's key, since equal bytecode may come from different files."""
+    """Implement ``with_source``. ``file`` is in the cache's key, since different files may have equal bytecode."""
     linecache.checkcache(file)
     numbers = sorted({number for _, _, number in code.co_lines() if number})
     lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)

@@ -106,7 +106,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         super().__init__(file, _PROTOCOL)
         #: Types whose instances need nothing special.
         self._ordinary: set[type] = set()
-        #: The names of the members of enums.
+        #: The names of the enum members, by enum class.
         self._enums: dict[type, tuple[str, ...]] = {}
 
     def reducer_override(self, obj: Any) -> Any:
@@ -348,7 +348,7 @@ class Finder:
 
     @property
     def _makers(self) -> Makers:
-        """The makers, created on first use: most values need none."""
+        """The replacements for functions that a pickle calls. They are created on first use: most values need none."""
         if callable(self._given):
             self._given = self._given()
         return self._given
@@ -362,7 +362,7 @@ class Finder:
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return the class or function that a pickle names, or the maker that replaces it."""
+        """Return the class or function that a pickle names, or its replacement from ``makers``."""
         if name == tagged.__name__ and module == tagged.__module__:
             return self._tagged
         if name == import_module.__name__ and module == import_module.__module__:
@@ -411,7 +411,10 @@ IMPORTED = ("", "imported")
 
 
 def version_from(sent: Any) -> Version:
-    """Return the version in a class id. A class that cloudpickle has copied on its own has only a random id."""
+    """Return the ``Version`` from the id that was pickled with a class.
+
+    A class that plain cloudpickle has pickled has only a random id, which gives a version without a name.
+    """
     return Version(*sent) if type(sent) is tuple else Version(sent, "")
 
 
@@ -453,7 +456,10 @@ class _OwnTypes:
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
-        """Return the caller's ``own`` class if it has the received fields. Otherwise note it in ``edited``."""
+        """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
+
+        Otherwise record the class in ``edited``, and return None.
+        """
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
             return own
         if version.full_name:
