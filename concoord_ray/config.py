@@ -47,8 +47,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     runtime_env: dict[str, Any] = {}
 
     # Disks.
-    #: The directory for the data of acceptors and replicas, on the disk of each node. If it is empty, the data are
-    #: not synced, and last only as long as the node runs (``disk.scratch``).
+    #: The directory for the data of acceptors and replicas, on the disk of each node. If it is empty, members keep
+    #: unsynced files in their node's Ray directory (``disk.scratch``). Those files survive the death of a process, but
+    #: not the end of the node.
     storage: str = ""
     #: Least growth of the log before a replica writes the next snapshot to its disk.
     snapshot_log_bytes: int = 4 << 20
@@ -57,7 +58,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     disk_retry_s: float = 5.0
 
     # Logs.
-    #: The "host:port" of a ``concoord logdaemon`` to which every member also sends its log; empty for none.
+    #: The "host:port" of a ``concoord logdaemon`` to which every member also sends its log messages; empty for none.
     log_to: str = ""
     #: "DEBUG", "INFO", ...; empty for CONCOORD_LOG_LEVEL of each node, or WARNING if that is not set.
     log_level: str = ""
@@ -102,7 +103,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_objects: int = 1_000_000
     #: Calls that wait, for a lock for example. Each takes some 2 kB on every replica.
     max_parked_calls: int = 200_000
-    #: Results that one process has not yet confirmed to have. Each counts as 200 bytes more than its size.
+    #: Total size of the results that one process has not yet acknowledged. Each result counts 200 bytes extra.
     max_unacknowledged_bytes: int = 256 << 20
 
     # Not settings: limits that are fixed, or follow from the settings.

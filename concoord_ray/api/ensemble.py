@@ -153,8 +153,9 @@ def init(
     have its data; it waits until enough of those nodes are up. Start Ray on all nodes first: if no node with data is
     up, nothing shows that there was an ensemble, and an empty one begins. Never restore or copy an acceptor's
     directory: an acceptor that has forgotten a promise can undo decisions. Rename the directory instead, as in
-    ``acceptor-0.bad``, and a view change adds a new acceptor. Without ``storage``, a majority of the acceptors and one
-    replica must stay alive.
+    ``acceptor-0.bad``, and a view change adds a new acceptor. Without ``storage``, members keep unsynced files in their
+    node's Ray directory. These files survive the death of the members' processes, but not the end of the node. So the
+    nodes of a majority of the acceptors, and of one replica, must stay up.
 
     Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
     there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
