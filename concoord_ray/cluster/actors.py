@@ -4,8 +4,8 @@ The actors are named, detached and restarted by Ray. The constructor argument is
 on any node, and is so small that Ray keeps it inline. The actor imports the installed package, so its code does not
 depend on the job that created it.
 
-Acceptor, replica and registry of one index share a placement group, which is bound to one node. Ray restarts their
-processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
+The acceptor, replica and registry with the same index share a placement group, which is bound to one node. Ray restarts
+their processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
 """
 
 from __future__ import annotations
@@ -118,12 +118,15 @@ def look_for_autoscaler() -> bool:
 
 
 def on_head() -> dict[str, float]:
-    """Return the resources that take a task or actor to the head node, also to one that replaces it."""
+    """Return the resource request that schedules a task or actor on the head node, even if the head is replaced."""
     return {_HEAD: 0.001} if _head_of(alive_nodes()) else {}
 
 
 def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:
-    """Create a pending placement group that makes an autoscaler add ``count`` nodes. The caller removes the group."""
+    """Create a pending placement group that makes an autoscaler add ``count`` nodes.
+
+    The nodes in ``besides`` cannot satisfy the request. The calling code has to remove the placement group.
+    """
     others = {_NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
     selectors = [others | config.label_selector] * count
     made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
@@ -143,12 +146,12 @@ def group_names(name: str) -> list[str]:
 
 
 def can_hold_members(node: Mapping[str, Any]) -> bool:
-    """Return whether a node (an entry of ``ray.nodes``) has memory for a bundle, in use or not."""
+    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for the members of one position."""
     return bool(node["Resources"].get("memory", 0.0) >= _BUNDLE_MEMORY_BYTES)
 
 
 def _group(name: str, node_id: str) -> PlacementGroup:
-    """Create a group of one bundle on a node, or return it if it exists."""
+    """Return the placement group with this name. If there is none, create it on the node, with one bundle."""
     found = existing([name])  # Asking first avoids an error in Ray's log.
     if found:
         return found[0]
@@ -162,9 +165,9 @@ def _group(name: str, node_id: str) -> PlacementGroup:
 
 
 def existing(names: Iterable[str]) -> list[PlacementGroup]:
-    """Return the existing groups with these names, whichever process created them.
+    """Return the existing placement groups with these names, whichever process created them.
 
-    ``ray.util.get_placement_group`` finds only groups of the caller's own Ray namespace, and each driver has its own.
+    ``ray.util.get_placement_group`` would search only this process's Ray namespace, which differs for each driver.
     """
     wanted = set(names)
     found = _present() if wanted else []
@@ -172,19 +175,19 @@ def existing(names: Iterable[str]) -> list[PlacementGroup]:
 
 
 def names_in_use() -> set[str]:
-    """Return the names of all existing groups of the cluster."""
+    """Return the names of all existing placement groups of the cluster."""
     return {name for name, _ in _present()}
 
 
 def _present() -> list[tuple[str, str]]:
-    """Return name and id of every group that is not removed."""
+    """Return the name and id of every placement group that has not been removed."""
     table: Any = ray.util.placement_group_table
     return [(group["name"], group_id) for group_id, group in table().items() if group["state"] != "REMOVED"]
 
 
 #: A member as Ray knows it: its role and index; for a gateway, its role and node id.
 Key = tuple[Role, Union[int, str]]
-#: Creates the reconciler if there is none. Registries call it regularly.
+#: A function that creates the reconciler if there is none. Registries call this function regularly.
 Revive = Callable[[Plan], object]
 
 _decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
@@ -200,22 +203,25 @@ DESCRIBE_TIMEOUT_S = 1.0
 #: Timeout of ``log_to``.
 _LOG_TIMEOUT_S = 5.0
 
-#: A member that has left ends its own process after this time, if nobody has killed it by then.
+#: A member that has left the ensemble exits after this time, unless its actor has been killed by then.
 _KILLED_WITHIN_S = 10.0
 
-#: Interval of checks whether the first view is decided, in case that nobody announces it.
+#: How often a member checks whether the first view is decided, in case it misses the announcement.
 _VIEW_POLL_S = 0.5
 
-#: Interval of a registry's checks that there is a reconciler.
+#: How often a registry checks that the reconciler exists.
 _RECONCILER_POLL_S = 10.0
 
 
 class RayDiscovery(Discovery):
-    """Discovery through the GCS and named actors. It asks Ray in threads, so the role's event loop never blocks."""
+    """Finds the first view in Ray's GCS, and the registries by their actor names.
+
+    Blocking requests to Ray run in threads, so the role's event loop never blocks.
+    """
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
-        #: Set when the first view is worth looking for at once.
+        #: Set when the first view has been announced. ``view`` then reads it without waiting for its next poll.
         self.view_announced = asyncio.Event()
 
     @override
@@ -287,7 +293,11 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
 
 
 def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
-    """Import only the class of this role. Importing all takes twice as long as an acceptor's, and clients need none."""
+    """Import and return the class that implements a role.
+
+    The import is lazy because importing all roles takes twice as long as importing the acceptor, and clients need no
+    role at all.
+    """
     if role is Role.ACCEPTOR:
         from concoord_ray.roles.acceptor import AcceptorRole  # noqa: PLC0415
 
@@ -306,9 +316,9 @@ def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
 
 
 def _prepare_scratch(boot: Boot, node_id: str) -> str:
-    """Return the node's directory for data without ``storage=``; empty if this member needs none.
+    """Return the folder for this node's data in an ensemble without ``storage=``, or "" if the member needs none.
 
-    A replica also begins to delete what ended nodes have left on its machine.
+    A replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
     """
     if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
         return ""
@@ -408,19 +418,19 @@ class RoleActor:
 
     @ray.method(concurrency_group=_STATUS)
     async def log_to(self, where: str, level: str = "INFO") -> None:
-        """Also send this process's log to a ``logs.LogReceiver``, until that is gone. Safe to repeat."""
+        """Copy this process's log messages to a ``logs.LogReceiver`` while that receiver exists. Safe to repeat."""
         self._log.send_to(where, level)
 
     async def announce_view(self) -> None:
-        """Look for the first view now, since it has been decided."""
+        """Tell this member that the first view has been decided, so that it reads the view from the GCS now."""
         self._discovery.view_announced.set()
 
     async def stop(self) -> None:
         """Leave the ensemble for good: stop all communication now, since the process takes a while to end.
 
-        The caller kills the actor next. If the caller is interrupted or dies before that, the process ends by itself
-        after a timeout, and Ray restarts it as an ordinary member. Otherwise an actor that never answers would block
-        the member's name.
+        The process that calls this method kills the actor next. If that process is interrupted or dies first, the
+        actor's process ends by itself after a timeout, and Ray restarts it as an ordinary member. Otherwise an actor
+        that never answers would block the member's name.
         """
         if self._role is None:
             return
@@ -431,14 +441,17 @@ class RoleActor:
         await self._role.stop()
 
     async def leave_for_good(self, *, is_shutdown: bool) -> None:
-        """Stop, and delete this member's data in the node's Ray directory; at a shutdown, those of the whole run."""
+        """Stop this member, and delete the data that it keeps in Ray's session folder if there is no ``storage=``.
+
+        With ``is_shutdown``, delete the data of all of the run's members on this node.
+        """
         await self.stop()
         if self._host.scratch:  # Errors are expected: members that share a node delete the same files at once.
             own = self._boot.data_directory(self._host.scratch)
             await asyncio.to_thread(shutil.rmtree, own.parent if is_shutdown else own, ignore_errors=True)
 
     async def retire_data(self) -> None:
-        """Set aside this node's data of former members of this role, so that no restart finds them."""
+        """Set aside the data that former members with this role left on this node, so that a restart ignores them."""
         from concoord_ray.disk.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
 
         boot = self._boot
@@ -456,7 +469,7 @@ class RoleActor:
 
 
 async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
-    """Create the reconciler again whenever Ray has given it up, as the reconciler does for the members."""
+    """Recreate the reconciler's actor whenever Ray stops restarting it. The reconciler does the same for members."""
     while True:
         await asyncio.sleep(_RECONCILER_POLL_S)
         try:
@@ -510,7 +523,7 @@ class GatewayActor(RoleActor):
         await (await self._gateway()).post(key, result, tokens[0])
 
     async def store(self, value: StoredValue) -> None:
-        """Put the value of a driver's own ref into this node's object store."""
+        """Put a value into this node's object store, for an ObjectRef that a driver has made with ``OwnRefs.new``."""
         store_for_owner(value)
 
     async def _retire(self) -> None:
@@ -535,7 +548,7 @@ class GatewayActor(RoleActor):
 
 
 def members_of(plan: Plan) -> list[tuple[Role, int]]:
-    """Return every member that the ensemble's record has: all but the gateways."""
+    """Return the role and index of every member in the run's recorded layout. Gateways are not included."""
     return records.find_layout(plan).members(plan.config)
 
 
@@ -558,7 +571,7 @@ class _PlacementGroup(NamedTuple):
 def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
     """Return the placement groups of a layout, by index.
 
-    Clients need a registry. So a registry whose index has no node runs on the node of other members meanwhile.
+    Clients need a registry. So while a position has no node, its registry runs on the node of another position.
     """
     groups = {}
     shelter = next(filter(None, layout.nodes.values()), "")
@@ -573,7 +586,7 @@ def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
 
 
 def unplaced(plan: Plan, layout: Layout) -> set[int]:
-    """Return the indices whose groups wait for room on their nodes."""
+    """Return the member indices whose placement groups are still waiting for free resources on their nodes."""
     table: Any = ray.util.placement_group_table
     pending = {group["name"] for group in table().values() if group["state"] in ("PENDING", "RESCHEDULING")}
     return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
@@ -634,7 +647,10 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
 
 
 def delete_scratch(plan: Plan) -> None:
-    """Have the members of a run without ``storage=`` stop and delete their data, as far as they answer at once."""
+    """In a run without ``storage=``, tell the acceptors and replicas to stop and delete their data.
+
+    This waits only briefly for members that do not answer.
+    """
     members = [] if plan.config.storage else sorted(running_members(plan))
     found = [find_actor(plan.actor_name(role, index)) for role, index in members if role is not Role.REGISTRY]
     wait([actor.leave_for_good.remote(is_shutdown=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
@@ -657,7 +673,7 @@ def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revi
 
 
 def announce_view(plan: Plan, members: Sequence[Key]) -> None:
-    """Tell members that the first view is decided. One that misses this finds out by itself, a little later."""
+    """Tell members that the first view is decided. A member that misses the message finds out by polling."""
     found = [find_actor(plan.actor_name(*member)) for member in members]
     wait([actor.announce_view.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
@@ -669,7 +685,7 @@ def kill(actor_name: str) -> None:
 
 
 def send_log(plan: Plan, member: Key, receivers: Sequence[str], level: str) -> None:
-    """Have a member also send its log, with its recent lines, to these ``logs.LogReceiver``s. Safe to repeat.
+    """Have a member copy its recent and future log messages to these ``logs.LogReceiver``s. Safe to repeat.
 
     Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
     """
@@ -707,8 +723,9 @@ def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
 def gateway_on(plan: Plan, node_id: str) -> Any:
     """Return the actor handle of a node's gateway, which is started if there is none.
 
-    It asks for no resources, so it fits on a full node. If the node is draining, the gateway runs on another. Only then
-    is its affinity soft: Ray puts an actor without resources on a random node, unless its affinity is hard.
+    The gateway requests no resources, so it fits on a full node. Its node affinity is normally hard, because Ray
+    otherwise puts an actor without resources on a random node. If the node is draining, the affinity is soft, and the
+    gateway runs on another node.
     """
     options = {
         **options_of(plan.actor_name(Role.GATEWAY, node_id)),
@@ -744,7 +761,10 @@ def all_names(name: str) -> list[str]:
 
 @contextlib.contextmanager
 def _without_advice() -> Iterator[None]:
-    """Silence Ray's warning about restartable actors in a removable group: ``shutdown`` kills the actors first."""
+    """Silence Ray's warning about restartable actors in a placement group that may be removed.
+
+    The warning does not apply, because ``shutdown`` kills the actors before it removes their placement groups.
+    """
     ray_logger = logging.getLogger("ray.actor")
     level = ray_logger.level
     ray_logger.setLevel(logging.ERROR)
@@ -769,6 +789,9 @@ def options_of(name: str) -> dict[str, Any]:
 
 @functools.cache
 def actor_class(cls: type) -> Any:
-    """Return Ray's class for an actor. Not created at import: that takes milliseconds, and clients need none."""
+    """Return ``cls`` wrapped by ``ray.remote``.
+
+    The classes are not wrapped at import time, because wrapping takes milliseconds and clients do not need it.
+    """
     remote: Any = ray.remote  # Its types do not know concurrency groups.
     return remote(concurrency_groups={_STATUS: 1})(cls) if issubclass(cls, RoleActor) else remote(cls)

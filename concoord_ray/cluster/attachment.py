@@ -37,7 +37,7 @@ from concoord_ray.ray_private import TASKS, OwnRefs, actor_class, connection_che
 from concoord_ray.ray_private import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
 
-#: Longest wait for a gateway to start, and the intervals of checks for it and of requests to Ray meanwhile.
+#: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.
 _GATEWAY_TIMEOUT_S = 60.0
 _POLL_S = 0.002
 _ASK_AGAIN_S = 0.5
@@ -49,7 +49,7 @@ class Attachment:
     def __init__(
         self, plan: Plan, worker_id: bytes, inherited: Directory | None = None, inherited_node_id: str = ""
     ) -> None:
-        """``inherited`` is the parent's directory in a forked child."""
+        """Connect to the ensemble. In a forked child, ``inherited`` has the members' addresses that the parent knew."""
         self.plan = plan
         #: Returns whether the connection to Ray on which this attachment was made is still open.
         self._is_connected = connection_check()
@@ -100,7 +100,8 @@ class Attachment:
     def gateway(self) -> Any:
         """Return the actor of this node's gateway, for the ref of a call that has started.
 
-        Blocks until a gateway has promised this process to stay: the refs of one that retires would fail.
+        Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
+        refs, but a gateway with a connected client stays.
         """
         client, link = self.client, self.client.caller.gateway
         began_s = ask_at_s = time.monotonic()
@@ -197,7 +198,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
 
 
 def is_forked() -> bool:
-    """Return whether this process was forked from an attached one, and so must not ask Ray."""
+    """Return whether this process was forked from a process that used an ensemble. Such a child must not use Ray."""
     return bool(_parents)
 
 
@@ -243,9 +244,9 @@ def attachment_to(name: str, ensemble: str | None = None, run_id: str | None = N
 
 
 def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachment, Any]:
-    """Return the answer of the ensemble called ``name``, and the attachment that gave it.
+    """Send a command to the ensemble called ``name``. Return the ``Attachment`` that was used, and the result.
 
-    If the ensemble that this process was attached to is gone, ask the one that has its name now.
+    If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
     """
     while True:
         attachment = attachment_to(name)
@@ -257,7 +258,10 @@ def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachm
 
 
 def detach(name: str) -> None:
-    """Close this process's connection to an ensemble that is about to be stopped, and say so to unfinished calls."""
+    """Close this process's connection to an ensemble that is about to be stopped.
+
+    Unfinished calls fail with an error that says that the ensemble was shut down.
+    """
     with _lock:
         known = _attachments.pop(name, None)
     if known is not None:

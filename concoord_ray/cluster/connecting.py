@@ -1,4 +1,4 @@
-"""Connect a command to a Ray cluster, quietly, and with an error at once if there is no cluster."""
+"""Connect the ``concoord`` command to a Ray cluster. Hide Ray's output, and fail at once if there is no cluster."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def connect(address: str) -> None:
 
 @contextlib.contextmanager
 def _muted_stderr() -> Iterator[None]:
-    """Drop what this process, C++ code included, writes to stderr."""
+    """Discard everything that this process writes to stderr within the block, including the output of C++ code."""
     kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 2)
     try:

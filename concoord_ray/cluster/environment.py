@@ -64,7 +64,7 @@ def start_gateway(plan: Plan, node_id: str) -> Any:
 
 
 def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
-    """Make sure that it is recorded whether the cluster has an autoscaler. Raises ConfigurationError."""
+    """Make sure that the GCS records whether the cluster has an autoscaler. Raises ConfigurationError."""
     if not actors.look_for_autoscaler():  # This process is not on the head, but the reconciler is.
         reconciler_of(plan, until_s)
         _ask(plan, "look_for_autoscaler")
@@ -97,7 +97,7 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
 
 
 def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
-    """Yield environments for the members, each with more of this job's than the one before."""
+    """Yield the ``runtime_env``s to try for the members. Each takes more from the calling job than the previous one."""
     own, job = plan.config.runtime_env, _job_environment()
     yield own
     modules = own.get("py_modules", [])
@@ -144,7 +144,7 @@ def launch() -> None:
 
 
 def differing_libraries(plan: Plan, cls: type) -> list[str]:
-    """Return a text for each library that a class uses, and that the members lack or have in another version."""
+    """Return a message for each library used by ``cls`` that is missing on the members or has another version there."""
     if is_inheritable(plan):
         return []
     versions = versions_of(required_packages(cls))

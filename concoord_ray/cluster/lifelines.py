@@ -33,7 +33,7 @@ _HANDOVER_S = 0.5
 _POLL_S = 0.002
 
 _numbers = itertools.count(1)
-#: Objects whose tokens other processes may still have.
+#: The objects for which this process has sent a token (see ``Lifeline``) that another process may still hold.
 _tokens_out: set[HandleRef] = set()
 
 
@@ -88,7 +88,9 @@ class Lifeline:
         return Lifeline, (self._handle_ref.object_id, self._sent_token)
 
     def hold(self, client: Client, *, at_once: bool = False) -> None:
-        """Have this process keep the object, if it does not yet. Called before each call; does not wait.
+        """Record in the log that this process has a handle of the object, unless that is recorded already.
+
+        This runs before each call, and does not wait for the reply.
 
         Before a process has a session this does nothing, so a task that makes a single call causes no extra command:
         the token keeps the object alive meanwhile. ``at_once`` is for a handle that has no such token.
@@ -139,10 +141,10 @@ class Lifeline:
 
 
 def token_for(handles: list[Any]) -> Any:
-    """Return a token that keeps these handles, and so their objects, alive. Returns None if there are no handles.
+    """Return a token: an ObjectRef that keeps these handles and their objects alive. Return None for no handles.
 
-    The token goes into the value of a call's ObjectRef. So the objects live as long as that ref, whether or not anybody
-    has read it, and then until each reader keeps them itself.
+    The token goes into the value of a call's ObjectRef. So the objects live as long as the call's ref, whether or not
+    it has been read. After that they live until each reader has recorded its own handles in the log.
     """
     return new_token(handles.clear) if handles else None
 
@@ -163,13 +165,20 @@ _lifelines: WeakSet[Lifeline] = WeakSet()
 
 
 def _let_go(client: Client, handle_ref: HandleRef) -> None:
-    """Stop keeping an object: no token or handle of it is left here, and every receiver keeps the object itself."""
+    """Tell the ensemble that this process no longer needs an unnamed object.
+
+    Ray calls this when the last copy of the token that this process sent is gone. By then this process has no handle of
+    the object, and every receiver that needs the object has recorded that in the log.
+    """
     _keep(client, Keeping.LETS_GO, (handle_ref,))
     _tokens_out.discard(handle_ref)
 
 
 def _drop_tokens() -> None:
-    """Before the connection to Ray ends, drop all tokens, and wait for receivers that are about to keep objects."""
+    """Drop all tokens before the connection to Ray ends.
+
+    Then wait briefly, so that processes that have just received handles can record those handles in the log.
+    """
     for lifeline in tuple(_lifelines):
         lifeline._sent_token = lifeline._received_token = None
     until_s = time.monotonic() + _HANDOVER_S
@@ -179,7 +188,11 @@ def _drop_tokens() -> None:
 
 
 def _keep_for_child() -> None:
-    """Keep the objects of all handles until they are deleted, since a forked child has the handles too."""
+    """After a fork, make permanent every unnamed object that this process has a handle of.
+
+    The child has copies of the handles, and these copies are not counted. So the objects exist until they are deleted
+    explicitly.
+    """
     handle_refs = tuple(lifeline._handle_ref for lifeline in tuple(_lifelines))
     for attachment in attachments() if handle_refs else ():
         client = attachment.client

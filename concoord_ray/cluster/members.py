@@ -64,7 +64,10 @@ def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
 
 
 def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
-    """Choose a node for each member that has none, or that waits on a ``full`` node. Start missing actors."""
+    """Assign nodes to the members, start the missing actors, and return the layout.
+
+    A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
+    """
     old, nodes = records.find_layout(plan), actors.find_nodes(full)
     waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
@@ -78,7 +81,9 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
 
 
 def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
-    """Start every missing actor, with its data if a node has them; decide the first view; mark the ensemble as running.
+    """Start the missing actors, decide the first view, and mark the ensemble as running.
+
+    If a node has a member's data, the member starts with those data.
 
     With a ``seed``, a snapshot, the log begins where the snapshot ends. Only the process that has the seed builds a
     recovered ensemble; others wait for the view, since without the state they would begin an empty ensemble.
@@ -147,7 +152,9 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
 
 
 def destroy(plan: Plan, following: Plan | None = None) -> None:
-    """Kill every actor, then remove the groups: in the other order Ray would restart the actors for ever.
+    """Stop a run: kill its actors, and then remove its placement groups.
+
+    In the opposite order, Ray would try to restart the actors for ever.
 
     Waiting callers are told first. The gateways go last, after the processes that call through them have learned that
     the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
@@ -171,11 +178,13 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
 
 
 def _sweep(name: str) -> None:
-    """Stop the actors and groups of earlier runs. A slow process may have started one after its run was stopped.
+    """Remove the actors and placement groups of earlier runs with this name.
+
+    A slow process may have created an actor or a placement group after its run was stopped.
 
     A run gets actors only after it has become the current run, and an ended run never becomes current again. Actors and
-    groups are listed here before the record is read. So each listed one that does not belong to the current run belongs
-    to an ended run.
+    placement groups are listed before the record is read. So anything listed that does not belong to the current run
+    belongs to an ended run.
     """
     found, groups = actors.all_names(name), actors.group_names(name)
     current = records.find_plan(name)
@@ -221,7 +230,7 @@ def _unplaced(name: str, config: Config) -> ConfigurationError:
 
 
 def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]:
-    """Start the members, again if they fail to, and return the first report of each.
+    """Start the members, retrying those that fail to start, and return the first report of each member.
 
     An ensemble that has a view starts without members that have no node, or a broken disk; these join later.
     """
@@ -325,9 +334,11 @@ def _shut_down(plan: Plan) -> ConfigurationError:
 
 
 def find_node(text: str | None) -> str:
-    """Return the id of the live node with this id, start of an id, address or host name; for None, of this machine.
+    """Return the id of the live node that ``text`` names, or of this machine's node if ``text`` is None.
 
-    Raises ConfigurationError unless there is exactly one.
+    ``text`` is a node id, a prefix of a node id, an IP address or a host name.
+
+    Raises ConfigurationError unless exactly one node matches.
     """
     nodes = actors.alive_nodes()
 
@@ -349,7 +360,10 @@ def find_node(text: str | None) -> str:
 
 
 def drain(node_id: str, timeout_s: float) -> None:
-    """Have the members of all ensembles leave a node; return when it may go. Raises CallTimeout. Safe to repeat."""
+    """Move the members of all ensembles off a node, and return when the node can be removed safely.
+
+    Raises CallTimeout after ``timeout_s``. Safe to repeat.
+    """
     until_s = time.monotonic() + timeout_s
     for gone in records.drained_nodes() - actors.alive_nodes().keys():
         records.mark_drained(gone, is_drained=False)
@@ -376,7 +390,7 @@ class MemberStatus:
     """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None."""
 
     role: str
-    #: It grows by 100 with each move to another node: replica 102 has replaced replica 2.
+    #: The member's index. It grows by 100 with each move to another node: replica 102 has replaced replica 2.
     index: int
     incarnation: int | None
     node_id: str | None
@@ -415,9 +429,9 @@ class EnsembleStatus:
     voters: int | None = None
     #: The objects whose calls raise ``Quarantined``.
     quarantined: tuple[Quarantine, ...] = ()
-    #: How many nodes may be lost now, at once and whichever they are, while calls go on and nothing is lost.
+    #: How many nodes may fail at the same time, in the worst case, without stopping calls or losing data.
     tolerates_node_failures: int = 0
-    #: The same for values of the label ``failure_domain``, such as zones; None without that setting.
+    #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
     tolerates_domain_failures: int | None = None
     #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows.
     warnings: tuple[str, ...] = ()
@@ -425,7 +439,8 @@ class EnsembleStatus:
     stays_on_head: bool = False
     #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
     nodes_kept_alive: tuple[str, ...] = ()
-    #: The last two fields in words, with how to change them. Notes do not affect ``is_ready``.
+    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour. Notes do not
+    #: affect ``is_ready``.
     notes: tuple[str, ...] = ()
 
     @property

@@ -22,7 +22,7 @@ from concoord_ray.roles.metrics import Meter, Metric, event_logger
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-#: Ray's histograms take values one by one. If an export has more values than this, they get a random sample.
+#: Ray's histograms take values one by one. If an export has more values than this, Ray gets a random sample.
 _SAMPLE_SIZE = 32
 #: Ray refuses to add 0 to a counter. Adding this instead creates the series, and is lost in rounding later.
 _ALMOST_ZERO = sys.float_info.min
@@ -39,7 +39,7 @@ class Exporter:
         self._rng = random.Random()
 
     async def keep_exporting(self, measure: Callable[[], Meter]) -> None:
-        """Export regularly. An error ends the metrics, and is logged; the member goes on."""
+        """Export the metrics every second. After an error, log it and stop exporting; the member keeps running."""
         try:
             while True:
                 self.export(measure())

@@ -47,7 +47,7 @@ class Node(msgspec.Struct, frozen=True):
     has_gpus: bool = False
     is_head: bool = False
     is_draining: bool = False
-    #: Members have lately failed to start or to answer here.
+    #: Whether members have recently failed to start or to answer on this node.
     has_failed: bool = False
     #: An autoscaler would remove this node when it is idle.
     may_scale_down: bool = False
@@ -56,26 +56,27 @@ class Node(msgspec.Struct, frozen=True):
     is_default_node: bool = False
 
     def fits(self, config: Config) -> bool:
-        """Return whether members may be placed here."""
+        """Return whether members may be placed on this node."""
         is_selected = all(matches(self.labels.get(key), term) for key, term in config.label_selector.items())
         has_domain = not config.failure_domain or config.failure_domain in self.labels
         return self.has_room and is_selected and has_domain and not self.is_draining
 
     def domain(self, config: Config) -> str:
-        """Return its failure domain, which by default is the node itself."""
+        """Return the node's failure domain, which by default is the node itself."""
         return self.labels.get(config.failure_domain, self.id)
 
 
 def _saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
-    """Return whether members are to keep as few nodes alive as they can, instead of spreading."""
+    """Return whether members should use as few nodes as possible, so that the autoscaler can remove the other nodes."""
     asks_for_more = config.label_selector or config.failure_domain or config.placement == "STRICT_SPREAD"
     return not asks_for_more and any(node.is_default_node for node in nodes.values())
 
 
 def sole_node(nodes: Mapping[str, Node], config: Config) -> Node | None:
-    """Return the head if all members belong there. Return None if they spread, or if the head cannot run them.
+    """Return the head node if all members should run on it. Return None if they spread, or the head cannot run them.
 
-    A drain of the head changes nothing: Ray ends with it, and data that had moved to a worker would be lost with that.
+    Draining the head does not change the result. The whole Ray cluster ends with the head, so data that had moved to a
+    worker node would be lost too.
     """
     usable = (node for node in nodes.values() if node.is_default_node and node.has_room and not node.has_failed)
     return next(usable, None) if _saves_nodes(nodes, config) else None
@@ -122,7 +123,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def newest(self) -> list[int]:
-        """The highest index of each position, in order of position."""
+        """The index of the newest members of each position, in order of position. A move raises the index by 100."""
         return sorted({position_of(index): index for index in sorted(self.nodes)}.values(), key=position_of)
 
     @property
@@ -131,7 +132,7 @@ class Layout(msgspec.Struct, frozen=True):
         return self.request is not None or self.resized_slot is not None
 
     def predecessors(self, index: int) -> list[int]:
-        """Return the lower indices at the same position."""
+        """Return the indices of the older members that the members at ``index`` are replacing in a move."""
         return [other for other in self.nodes if other < index and position_of(other) == position_of(index)]
 
     def roles(self, index: int, config: Config) -> list[Role]:
@@ -146,15 +147,15 @@ class Layout(msgspec.Struct, frozen=True):
         return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
 
     def at(self, nodes: Mapping[int, str]) -> Layout:
-        """Return this layout with these indices on these nodes."""
+        """Return a copy of this layout in which each member index in ``nodes`` is assigned to the given node id."""
         return replace(self, nodes={**self.nodes, **nodes})
 
     def without(self, indices: Collection[int]) -> Layout:
-        """Return this layout without these indices."""
+        """Return a copy of this layout without the members that have these indices."""
         return replace(self, nodes={index: node for index, node in self.nodes.items() if index not in indices})
 
     def sized(self, size: Size, config: Config) -> Layout:
-        """Return this layout with another size. New positions have no node."""
+        """Return a copy of this layout with other numbers of acceptors and replicas. Added members have no node yet."""
         positions = range(max(*size, config.registries))
         kept = {index: node for index, node in self.nodes.items() if position_of(index) in positions}
         added = sorted(set(positions) - set(map(position_of, kept)))
@@ -187,9 +188,10 @@ class Observed:
     nodes: Mapping[str, Node]
     #: The reports of the members that answer.
     reports: Mapping[tuple[Role, int | str], MemberReport]
-    #: Indices of which a member has not answered for long.
+    #: The indices at which at least one member has not answered for a long time.
     failing: Collection[int] = ()
-    #: By index, nodes with data without which there can be no leader (``restart.find_homes``).
+    #: The members that must return to their data before a leader can be elected: a map from member index to the node
+    #: that has the data (see ``restart.find_homes``).
     homes: Mapping[int, str] = field(default_factory=dict)
 
     @cached_property
@@ -205,7 +207,7 @@ class Observed:
 
     @cached_property
     def leader(self) -> int | None:
-        """The index of the replica that leads in that view."""
+        """The index of the replica that leads in the newest view, or None if no replica does."""
         return next((index for index, each in self.replicas.items() if each.is_leader and each.view == self.view), None)
 
     @property
@@ -220,7 +222,7 @@ class Observed:
         return sorted(node.id for node in self.nodes.values() if node.may_scale_down and node.id in used)
 
     def node_of(self, index: int) -> Node | None:
-        """Return the node of an index, None if it has no live one."""
+        """Return the node of the members with this index, or None if they have no live node."""
         return self.nodes.get(self.layout.nodes.get(index, ""))
 
     def serves(self, role: Role, index: int) -> bool:
@@ -235,11 +237,11 @@ class Observed:
         return role is Role.REGISTRY or self.view.has(report.member)
 
     def all_serve(self, index: int) -> bool:
-        """Return whether all members at an index serve."""
+        """Return whether ``serves`` is true for every member (acceptor, replica, registry) that has this index."""
         return all(self.serves(role, index) for role in self.layout.roles(index, self.config))
 
     def must_leave(self, index: int) -> bool:
-        """Return whether an index is on a live node that may not have members: it is drained, for example."""
+        """Return whether the members with this index must move off their live node, such as a drained node."""
         node, head = self.node_of(index), sole_node(self.nodes, self.config)
         if node is None or node == head:
             return False
@@ -256,7 +258,7 @@ class Observed:
 
 
 class NewLayout(NamedTuple):
-    """A step: record this layout, and start and stop actors to match. ``text`` is the line for the log."""
+    """A step: record this layout, and start and stop actors to match. ``text`` is the message to log."""
 
     layout: Layout
     text: str
@@ -269,7 +271,7 @@ class HandOver(NamedTuple):
     to: int
 
 
-#: A ``PendingResize`` as a step is to be put into the log.
+#: One action of the reconciler. A ``PendingResize`` step means: put that resize into the log.
 Step = NewLayout | HandOver | PendingResize
 
 
@@ -303,7 +305,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
 
 
 def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: Config) -> list[Node]:
-    """Return the nodes that a position may go to, the best first."""
+    """Return the nodes on which the members with this index may be placed, best node first."""
     taken = {node for other, node in layout.nodes.items() if position_of(other) != position_of(index)}
     is_strict = config.placement == "STRICT_SPREAD"
     fitting = [node for node in usable_nodes(nodes, config) if not (is_strict and node.id in taken)]
@@ -311,7 +313,7 @@ def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: C
 
 
 def placed(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred: str = "") -> Layout:
-    """Return the layout with the best node for each position that has none, as far as there are nodes."""
+    """Return a copy of the layout in which members without a node get the best available node, if any fits."""
     for index in layout.newest:
         if not layout.nodes[index] and (found := [node.id for node in _candidates(index, layout, nodes, config)]):
             layout = layout.at({index: preferred if preferred in found else found[0]})
@@ -326,7 +328,7 @@ def planned_tolerance(layout: Layout, nodes: Mapping[str, Node], config: Config)
 
 
 def stranded(seen: Observed) -> list[int]:
-    """Return the indices that need another node, while the cluster has none for them."""
+    """Return the indices of the members that need a new node, but for which the cluster has no suitable node."""
     needy = [index for index in seen.layout.newest if seen.node_of(index) is None or seen.must_leave(index)]
     return [index for index in needy if not _candidates(index, seen.layout, seen.nodes, seen.config)]
 
@@ -366,7 +368,10 @@ def _move(layout: Layout, index: int, to: Node, why: str) -> NewLayout:
 
 
 def _evacuate(seen: Observed) -> NewLayout | None:
-    """Begin a move that is forced. It waits for no other move, since a drain has a deadline."""
+    """Begin to move members that may not stay on their node, or that do not answer there.
+
+    This move does not wait for other moves to finish, since a drain has a deadline.
+    """
     layout = seen.layout
     for index in layout.newest:
         node = seen.node_of(index)
@@ -388,7 +393,10 @@ def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
 
 
 def _retire(seen: Observed) -> NewLayout | None:
-    """End a move, once the replicas of the view need no earlier epoch, not even after a restart from their disks."""
+    """Finish a move by stopping the old members.
+
+    This waits until the replicas of the view need no earlier epoch, not even after a restart from their disks.
+    """
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
     saved = sum(seen.replicas[index].durable_slot >= view.first_slot for index in answering)
@@ -403,7 +411,11 @@ def _retire(seen: Observed) -> NewLayout | None:
 
 
 def _resize(seen: Observed) -> NewLayout | PendingResize | None:
-    """Start new members, then tell the log, then stop surplus members once the size is reached."""
+    """Return the next step of a resize, if any.
+
+    A resize starts the new members, then puts the new size into the log, and stops the surplus members once the view
+    has that size.
+    """
     layout, config, view = seen.layout, seen.config, seen.view
     request, wanted = layout.request or PendingResize(), layout.wanted
     both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
@@ -440,7 +452,10 @@ def _spread(seen: Observed) -> NewLayout | None:
 
 
 def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
-    """Return the index and node of the move that gains most. Among equal moves, prefer one that spares the leader."""
+    """Return the member index and target node of the move that lowers ``_cost`` most, or None if no move does.
+
+    Among equally good moves, prefer a move that leaves the leader where it is.
+    """
     nodes, config, moves = seen.nodes, seen.config, []
     now = planned_tolerance(layout, nodes, config)
     for index in layout.newest:
@@ -490,7 +505,7 @@ def warnings_of(seen: Observed) -> Iterator[str]:
 
 
 def notes_of(seen: Observed) -> Iterator[str]:
-    """Yield what an autoscaler means for this ensemble. Unlike a warning, a note names no fault."""
+    """Yield notes for operators on how the ensemble and the autoscaler affect each other. A note is not a fault."""
     if seen.stays_on_head:
         disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
         yield (
@@ -510,7 +525,7 @@ def notes_of(seen: Observed) -> Iterator[str]:
 
 
 def why_needed(seen: Observed, node_id: str) -> str:
-    """Return why a drained node may not go yet; empty if it may."""
+    """Return the reason why a drained node cannot be removed yet, or "" if it can be removed."""
     there = {index for index, node in seen.layout.nodes.items() if node == node_id}
     if not there:
         return ""

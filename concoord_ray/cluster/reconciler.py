@@ -42,10 +42,10 @@ logger = logging.getLogger(__name__)
 _IDLE_S = 1.0
 _BUSY_S = 0.1
 _BUSY_FOR_S = 10.0
-#: Interval of creating actors again that Ray has given up.
+#: How often to recreate actors that Ray has stopped restarting.
 _REVIVE_S = 3.0
-#: Silence of a member on a live node before another node is tried. That node is then avoided for as long, and for twice
-#: as long after each further failure.
+#: How long a member may be silent on a live node before it is moved. Its old node is then avoided for the same time,
+#: and for twice as long after each further failure.
 _FAILING_AFTER_S = 60.0
 #: Time without a leader before the nodes are asked where the members' data are, and between such scans.
 _SCAN_AFTER_S = 5.0
@@ -71,7 +71,7 @@ class Failures:
         return set(failing)
 
     def avoided(self, now_s: float) -> set[str]:
-        """Return the nodes that get members only if no other can."""
+        """Return the nodes on which members have recently failed. These nodes are used only as a last resort."""
         return {node for node, (at_s, for_s) in self._failed.items() if now_s < at_s + for_s}
 
 
@@ -213,7 +213,7 @@ class ReconcilerActor:
         threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
 
     def wake(self) -> None:
-        """Look at the ensemble now."""
+        """Make the reconciler begin its next round now."""
         self._reconciler.woken.set()
 
     def look_for_autoscaler(self) -> None:

@@ -75,7 +75,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, boot: Boot) -> Plan:
-        """Return the plan from which a member's ``Boot`` was made."""
+        """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
         return cls(
             boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id, None, boot.replaced
         )
@@ -158,7 +158,7 @@ class NameRecord(NamedTuple):
 
     @property
     def plan(self) -> Plan | None:
-        """The plan of the run."""
+        """The identity and settings of the current run, or None if no ensemble has the name."""
         return None if self.run is None else self.run.plan
 
     @property
@@ -201,18 +201,18 @@ def _change(record: NameRecord, run: Run | None) -> bool:
 
 
 def find_plan(name: str) -> Plan | None:
-    """Return the plan of the name's current run, even if that run is starting or ending."""
+    """Return the ``Plan`` of the ensemble called ``name``, even if it is starting or ending; None if there is none."""
     return find_record(name).plan
 
 
 def find_run(plan: Plan) -> Run | None:
-    """Return what is stored about the plan's run, None if that is not the current run."""
+    """Return the GCS's record of the run that ``plan`` identifies, or None if that run no longer has its name."""
     run = find_record(plan.name).run
     return run if run is not None and run.plan.run_id == plan.run_id else None
 
 
 def propose(run: Run, record: NameRecord) -> bool:
-    """Make ``run`` the current run of a free name, and return whether that succeeded.
+    """Claim an unused ensemble name for ``run``, and return whether that succeeded.
 
     It fails if the name has a run already, or if ``record`` is out of date. A put can succeed and still look like a
     failure, because another process has at once stored a later value for the same run. So after a failure the record is
@@ -270,7 +270,10 @@ def is_active(plan: Plan) -> bool:
 
 
 def erase(plan: Plan, following: Plan | None = None) -> None:
-    """Remove a stopped run from the record, and begin ``following`` if given. Do nothing if it is removed already."""
+    """Remove a stopped run from the GCS. If ``following`` is given, that run takes over the name in the same step.
+
+    This does nothing if the stopped run has been removed already.
+    """
     _update(plan, lambda _: None if following is None else Run(following))
 
 
@@ -309,7 +312,7 @@ def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
 
 
 def drained_nodes() -> set[str]:
-    """Return the ids of the nodes that the members of all ensembles are to leave."""
+    """Return the ids of the nodes marked by ``concoord drain``. The members of all ensembles must leave these nodes."""
     return {key.removeprefix("drain:") for key in records().keys("drain:")}
 
 
@@ -333,18 +336,18 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 
 
 def find_job_default(job_id: str) -> str | None:
-    """Return the name of a job's default ensemble: empty if it has none now, None if it never had one."""
+    """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
     found = records().get(f"default:{job_id}")
     return None if found is None else found.decode()
 
 
 def set_job_default(job_id: str, name: str) -> None:
-    """Record the name of a job's default ensemble. An empty name means that it has none any more."""
+    """Record the name of a job's default ensemble. An empty name clears the default."""
     records().put(f"default:{job_id}", name.encode(), overwrite=True)
 
 
 def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
-    """Add events to the record, and drop the oldest of their kinds. Safe to repeat."""
+    """Add events to the run's record, which keeps only the newest events of each kind. Safe to repeat."""
 
     def added(run: Run) -> Run:
         kept: list[LoggedEvent] = []

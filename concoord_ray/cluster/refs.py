@@ -7,9 +7,9 @@ is answered before ``.remote()`` returns, and a driver's call of a method that c
 A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
 *simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
 ordinary result of an actor: Ray puts it into the object store if it is large, and counts the token that keeps its
-unnamed objects alive (``lifelines.token_for``). A driver has to choose before it knows the result. If it chose wrongly,
-it has the gateway put the value into the object store for it, holds the handles itself while the ref exists, and takes
-later refs of that method from the gateway.
+unnamed objects alive (``lifelines.token_for``). A driver has to choose before it knows the result. If the driver chose
+the cheaper ref and the result is not simple, the gateway puts the value into the object store for the driver. The
+driver holds the handles itself while the ref exists, and takes later refs of that method from the gateway.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _WAIT_FOR_REPLY_S = 0.003
 #: An acquire waits longer, since its caller can do little without the grant. After a wait this long, the detour through
 #: the gateway adds only a tenth.
 _WAIT_FOR_GRANT_S = 0.02
-#: A result of this size belongs into the object store. It is Ray's own default for the results of tasks.
+#: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
 
 #: If a ref resolves to one of these errors, its readers do not learn what the call was granted.
@@ -188,7 +188,7 @@ def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[]
 
 
 def _is_unseen(error: BaseException | None) -> bool:
-    """Return whether a ref has resolved without its readers knowing what the call was granted."""
+    """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
     return isinstance(error, _UNSEEN) or (isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN))
 
 

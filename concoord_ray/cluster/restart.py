@@ -10,7 +10,7 @@ restart of Ray's GCS, all earlier nodes count as alive for a while.
 If GCS remembers the ensemble, the reconciler restarts the members of lost nodes on any others. Away from their data,
 acceptors have no votes: ``find_homes`` says where they have to go if that leaves the ensemble without a leader.
 
-The plan (``put_together``):
+``put_together`` plans the restart as follows:
 
 - **What to start**: every index that there are data of, and every index of the newest view. That may be more than the
   ensemble needs, if it was being resized or a replica was away. Its size is in its log, which nobody can read before it
@@ -127,14 +127,16 @@ class DiskScan(NamedTuple):
 
     @property
     def lacks_only_damaged_data(self) -> bool:
-        """Whether only damaged data are missing: no other node is known to have more."""
+        """Whether damage is the only reason that data are missing, so that waiting for more nodes would not help."""
         ensembles = {data.ensemble for _, data in self.finds if data.may_have_begun}
         are_complete = (is_complete([data for _, data in self.finds if data.ensemble == each]) for each in ensembles)
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
 def find_data(storage: str, name: str, until_s: float) -> Run | None:
-    """Plan a start from the nodes' data of ``name``. Return None if there are none, or another process has started it.
+    """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
+
+    Return None if there are no data, or if another process has started the ensemble meanwhile.
 
     Raises ConfigurationError:
 
@@ -202,7 +204,11 @@ def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
 
 
 def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
-    """Return the run to start (None if there are no data), and a text that says which data it lacks (empty if none)."""
+    """Decide whether an ensemble can restart from the data that a scan has found.
+
+    Return the run to start, or None if no acceptor's data give its settings. Also return a text that says which data
+    are missing, or "" if the data suffice.
+    """
     manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
     unknown = {data.ensemble: data for _, data in finds if data.may_have_begun and data.ensemble not in manifests}
     for _, data in finds:
@@ -255,10 +261,12 @@ class RestartPlan(NamedTuple):
 
 
 def put_together(known: Collection[View], finds: Finds, present: Mapping[int, str] | None = None) -> RestartPlan:
-    """Make a restart plan from the nodes' data of one ensemble, and from at least one ``known`` view of it.
+    """Choose the size of a restarting ensemble and the nodes of its members, from the data that the nodes have.
 
-    ``present`` has the node of each index, if the members are running. An index stays there unless another node has
-    better data.
+    ``known`` must contain at least one view of the ensemble.
+
+    If the members are running, ``present`` maps each member index to its node. Members stay on that node unless another
+    node has better data.
     """
     by_node = dict(sorted(finds, key=lambda find: find[0]))
     views = _views(known, by_node.values())
@@ -282,7 +290,7 @@ def put_together(known: Collection[View], finds: Finds, present: Mapping[int, st
 
 
 def is_complete(data: Collection[NodeData]) -> bool:
-    """Return whether all members of the newest view that any acceptor has joined have data here, usable or not."""
+    """Return whether all members of the newest view that any acceptor has joined are in ``data``, even if damaged."""
     joined = [view for votes in _all_votes(data) for view in votes.joined]
     if not joined:
         return False
@@ -312,7 +320,7 @@ def _views(known: Collection[View], data: Collection[NodeData]) -> list[View]:
 
 
 def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], present: str | None) -> str:
-    """Return the node with the best data of an index, without regard to the other indices.
+    """Return the node that has the best data for the members with this index. Other members are not considered.
 
     Several nodes may be equally good, because they share a disk. Then indices are spread over them.
     """
@@ -339,13 +347,16 @@ def _newest_slot(by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> i
 
 
 def _needed(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> Sequence[View]:
-    """Return the views from that of the newest snapshot on; none if all known views begin after that snapshot."""
+    """Return the views that a restart has to pass through: the view of the newest snapshot, and all later views.
+
+    The result is empty if all known views begin after that snapshot.
+    """
     begin = max(_newest_slot(by_node, nodes), 0)
     return views[max((at for at, view in enumerate(views) if view.first_slot <= begin), default=len(views)) :]
 
 
 def _lack(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping[int, str]) -> str:
-    """Return what is missing if each index is started on its node, empty if nothing is."""
+    """Return a text that says which data would be missing if the members started on ``nodes``, or "" if none would."""
     needed = _needed(views, by_node, nodes)
     if not needed:
         return f"the log begins at slot {views[0].first_slot}, and no replica's snapshot of what was before is there"
@@ -376,7 +387,10 @@ def _listed(indices: Iterable[int]) -> str:
 
 
 def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
-    """Return the members that must return to their data before there can be a leader: by index, the node."""
+    """Find the members that must move back to the nodes with their data before a leader can be elected.
+
+    The result maps each such member index to the id of that node.
+    """
     finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S).finds
     reports = actors.describe(plan, layout.members(plan.config)).reports.values()
     if any(report.is_leader for report in reports):
@@ -429,14 +443,17 @@ def _with_running_members(
 
 
 def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
-    """Return the highest generation that any node has data of, 0 if none; and the ensembles that have data."""
+    """Scan the disks for the ensembles that a recovery under this name would replace.
+
+    Return their highest ``Plan.generation`` (0 if there are none), and their ids.
+    """
     finds = _ask_nodes(storage, name).finds
     generations = (data.manifest.generation for _, data in finds if data.manifest is not None)
     return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
 
 
 def next_generation(known: Iterable[int], wall_s: float) -> int:
-    """Return the generation for a recovery that begins now: the time in seconds, and above all ``known`` ones.
+    """Return the ``Plan.generation`` for a new recovery: the time in seconds, raised above all ``known`` generations.
 
     A backup does not say which later recoveries were made from it, and its own generation plus one could give two
     ensembles the same fencing tokens. The known generations guard against a clock that was set back, as far as data are
@@ -464,10 +481,10 @@ def _ask_nodes(storage: str, name: str, patience_s: float = 0.0, timeout_s: floa
 
 
 def usable(finds: Finds, able: Collection[str]) -> Finds:
-    """Return the data that a restart can use, those on nodes that are ``able`` to hold members first.
+    """Return the scan results that a restart can use. Results from ``able`` nodes, which can run members, come first.
 
-    Left out are ensembles that a recovery has replaced, and data on other nodes that are the same as on an able one,
-    because the nodes share a disk.
+    Ensembles that a recovery has replaced are left out. So are data on other nodes that equal the data on an ``able``
+    node, which happens when nodes share a disk.
     """
     manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
     latest = max((manifest.generation for manifest in manifests.values()), default=0)
@@ -482,7 +499,7 @@ def usable(finds: Finds, able: Collection[str]) -> Finds:
 def _answers(
     asked: Mapping[Any, str], timeout_s: float | None = None
 ) -> tuple[list[tuple[Any, bytes]], dict[str, str]]:
-    """Return the answers of the nodes, and the reasons of nodes that may have data but gave none."""
+    """Wait for a task on each node. Return the results, and an error text for each failed node that may have data."""
     if not asked:
         return [], {}
     ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=timeout_s or _SCAN_TIMEOUT_S)
@@ -507,7 +524,7 @@ def _on(node: str, function: Any) -> Any:
 
 
 def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData]:
-    """Return what this node has of every ensemble called ``name``. Raises ``StorageFailed`` if it may not be read.
+    """Return this node's data of every ensemble called ``name``. Raises ``StorageFailed`` if the disk is unreadable.
 
     It changes nothing and takes no exclusive lock, so it may run while another process starts the same ensemble, or
     while the last one is still ending. Data that another process has open are told apart from damaged ones, so that the
@@ -524,7 +541,7 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData
 
 
 class _DataReader:
-    """Reads what one ensemble has on this node."""
+    """Reads the data that one ensemble has stored on this node's disk."""
 
     def __init__(self, directory: Path, until_s: float) -> None:
         self._directory = directory

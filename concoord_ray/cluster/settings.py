@@ -126,7 +126,10 @@ def _directory(storage: Any) -> str:
 
 
 def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
-    """Raise ConfigurationError if settings contradict an ensemble. The original size is accepted after a resize."""
+    """Raise ConfigurationError if the ``given`` settings differ from the settings of an existing ensemble.
+
+    After a resize, both the original size and the new size are accepted.
+    """
     name, differences = run.plan.name, []
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
@@ -154,7 +157,7 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
 
 
 def check_implicit_start(name: str) -> None:
-    """Raise ConfigurationError if the environment forbids that the first use of an ensemble starts it."""
+    """Raise ConfigurationError if ``CONCOORD_IMPLICIT_START`` forbids starting an ensemble on first use."""
     variable = variable_of("implicit_start")
     text = os.environ.get(variable, "").strip()
     if text.lower() in ("0", "false", "no", "off"):
