@@ -48,7 +48,7 @@ class Taking(NamedTuple):
 
 
 class _BlockState:
-    """The two calls of one ``with`` statement, or of one ``__enter__`` by hand."""
+    """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``."""
 
     #: The client, while the block is entered. It is None before and after.
     client: Client | None = None
@@ -76,7 +76,7 @@ _last = _LastLookup()
 
 
 class _ExitFunction:
-    """Descriptor for ``__exit__`` and ``__aexit__``: each lookup gives ``leave`` a new block."""
+    """Descriptor for ``__exit__`` and ``__aexit__``: each lookup returns ``leave`` bound to a new ``_BlockState``."""
 
     def __init__(self, leave: Callable[..., Any]) -> None:
         self._leave = leave
@@ -91,8 +91,8 @@ class _ExitFunction:
 class ContextManager:
     """Base of the objects that ``with`` and ``async with`` can enter. A block releases its grant exactly once.
 
-    Leaving a block waits for the release for at most ``quorum_timeout_s``, then logs that it is late. If the block is
-    left by an error, its caller gets that error.
+    Leaving a block waits for the release for at most ``quorum_timeout_s``, then logs that it is late. If the block
+    raises an exception, the caller gets that exception even if the release fails.
     """
 
     def __init__(self) -> None:
@@ -182,7 +182,7 @@ class ContextManager:
         return block
 
     def _entered(self, taking: Taking, block: _BlockState) -> Any:
-        """Prepare the release, then take the grant and return it."""
+        """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result."""
         ending = block.acquire.ending
         assert ending is not None
         result = unpack(ending)
@@ -267,10 +267,11 @@ class ObjectManager(ContextManager):
         shared: Container[str] = (),
         timeout: float | None = None,
     ) -> Taking:
-        """Return how to acquire something by one method and release it by another, in the name of the caller.
+        """Return the calls for a ``with`` block that acquires by the method ``take`` and releases by ``give_back``.
 
-        Both get ``args``. ``take`` also gets ``kwargs`` and ``timeout`` seconds. ``give_back`` gets those of ``kwargs``
-        that are ``shared``, and, if ``token`` is set, the result of ``take`` as its ``token``.
+        The caller is the owner of both calls, and both methods get ``args``. ``take`` also gets ``kwargs`` and
+        ``timeout`` seconds. ``give_back`` gets those of ``kwargs`` that are ``shared``, and, if ``token`` is set, the
+        result of ``take`` as its ``token``.
         """
         client, make = self.concoord_caller()
         back = {name: value for name, value in kwargs.items() if name in shared}
@@ -361,7 +362,7 @@ class WaitFor:
         return self._loop(self._wait_of_caller(), predicate, _TimeLeft(timeout))
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
-        """Refuse: the predicate belongs to this process, and an ObjectRef is resolved by another."""
+        """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
         raise TypeError(
             "The predicate of wait_for runs in the calling process, so there is no ObjectRef for it: call "
             "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
@@ -400,7 +401,10 @@ class Acquisition(ContextManager):
 
 
 class ForWith:
-    """A method whose result is for ``with``: it acquires by one method of the object and releases by another."""
+    """A handle's method that returns a context manager, such as ``lock.holding``.
+
+    Entering the context manager calls the object's method ``take``, and leaving it calls ``give_back``.
+    """
 
     def __init__(self, handle: Any, name: str, take: str, give_back: str, **how: Any) -> None:
         """``how`` has further arguments for ``ObjectManager.concoord_taking_by``."""
@@ -418,7 +422,7 @@ class ForWith:
         )
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
-        """Refuse ``.remote()`` and ``.aio()``: the block runs in this process."""
+        """Raise TypeError. This method is only for ``with`` blocks, so it has no ``.remote()`` or ``.aio()``."""
         raise TypeError(
             f"{self._name}() is entered in this process, by with or async with. Without a block, use {self._take} and "
             f"{self._give_back}."
@@ -434,7 +438,7 @@ def _holding(handle: Any) -> ForWith:
     )
 
 
-#: Methods that run in the caller, by name: each function makes one for a handle.
+#: Methods that run in the caller, by name. Each value is a function that builds the method for a given handle.
 IN_CALLER: dict[str, Callable[[Any], Any]] = {
     "holding": _holding,
     "leading": lambda handle: ForWith(handle, "leading", "campaign", "resign", token=True),

@@ -163,7 +163,7 @@ class Caller(LeaderClient):
     # Steps that callers hand to the loop.
 
     def begin(self, call: PendingCall) -> None:
-        """Start a ``NEW`` call, or take over one that the fast path has not finished."""
+        """Start a ``NEW`` call. It may be a call that ``FastPath`` has already tried to send, and has not finished."""
         if call.state is NEW:
             if call.deadline_s is not None:
                 self.set_timer(call)
@@ -196,9 +196,9 @@ class Caller(LeaderClient):
             self._finish(call)
 
     def cancel(self, call: PendingCall) -> None:
-        """Undo a call whose result nobody will take: it leaves its queue, or its grant is released.
+        """Cancel a call whose result is no longer wanted. A parked call stops waiting, and a grant is given back.
 
-        A release is executed instead, even if its caller was interrupted before it could start it.
+        A release is never cancelled. It is executed, even if its caller was interrupted before starting the release.
         """
         entry = call.entry
         if call.flags & GIVES_BACK:
@@ -215,7 +215,7 @@ class Caller(LeaderClient):
     def drop(self, call: PendingCall) -> None:
         """Cancel a call whose ObjectRef is gone.
 
-        A call that has ended stays, since somebody may have read its result.
+        A call that has already ended is not cancelled, since somebody may have read its result.
         """
         if call.ending is None:
             call.end(NO_RESULT)  # Ray would print an error that nobody reads.
@@ -242,7 +242,10 @@ class Caller(LeaderClient):
         return None if session is None else session.id
 
     def number(self, call: PendingCall) -> Entry | None:
-        """Number a call, unless its session is not open. A call that cannot be encoded fails."""
+        """Give a call its seq, and return its entry.
+
+        Return None if the call's session is not open. If the command cannot be encoded, fail the call and return None.
+        """
         session = self._session
         if session is None or session.id is None or (call.session and call.session != session.id):
             return None
@@ -362,7 +365,7 @@ class Caller(LeaderClient):
             self._finish(call)
 
     def _finish(self, call: PendingCall) -> None:
-        """Make a call ``DONE``: it has left nothing to undo."""
+        """Acknowledge a call and mark it ``DONE``. This is only for calls that hold no grant to give back."""
         self._leave_state(call)
         self._acknowledge(call)
 
@@ -383,7 +386,7 @@ class Caller(LeaderClient):
         call.state = DONE
 
     def abandon(self, error: ConcoordError | None = None) -> None:
-        """Fail all unfinished calls, since this client is closed; with ``error`` if it is given."""
+        """Fail all unfinished calls because this client is closed. ``error`` replaces the default error."""
         for call in (*self._refused, *self._queued, *self._sent.values(), *self.gateway.calls.values()):
             if self.is_gone and call.flags & AWAITS_LOSS:
                 call.end(_TRUE)
@@ -415,7 +418,7 @@ class Caller(LeaderClient):
     def update_lease(self, call: PendingCall | None) -> None:
         """Set the session's lease to the longest of the ``leases``.
 
-        A caller that waits for this passes its ``call``.
+        To wait until the log has confirmed the new lease, pass a ``call``, which ends at that point.
         """
         command = SetLease(int(self._lease_s() * 1e9))
         if self._session is not None:  # Rely on a longer lease only once the log has confirmed it.

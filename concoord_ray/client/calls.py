@@ -44,7 +44,7 @@ from concoord_ray.runtime.introspection import text_of
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
-#: Interval of checks whether a full window has room.
+#: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. Ray may then start a worker process for another task,
 #: which is not worth it for a shorter wait.
@@ -89,7 +89,7 @@ class Sleeper:
         self._bell: Bell | None = None
 
     def wake(self, _: object = None) -> None:
-        """End the present or the next ``sleep``. Any thread may call this, once."""
+        """End the current ``sleep``, or the next if the thread is not asleep. Call this only once, from any thread."""
         self._asleep.release()  # Before the bell is read; ``sleep`` sets the bell first.
         bell = self._bell
         if bell is not None:
@@ -350,17 +350,21 @@ class Window:
         return len(self._sizes) >= config.max_calls_per_process or self._bytes >= config.max_bytes_per_process
 
     def enter(self, call: PendingCall) -> None:
-        """Count a call."""
+        """Count a call, and the bytes of its arguments, as in flight."""
         size_bytes = self._sizes[call] = len(call.command.args) if type(call.command) is Call else 0
         self._bytes += size_bytes
 
     def leave(self, call: PendingCall) -> None:
-        """Stop counting a call. Safe to repeat."""
+        """Stop counting a call as in flight. Safe to repeat."""
         size_bytes = self._sizes.pop(call, 0)
         self._bytes -= size_bytes
 
     def wait(self, call: PendingCall) -> None:
-        """Block until there is room. Raises Overloaded if that takes too long, and at once on an event loop."""
+        """Block until the limit allows another call. A release never waits.
+
+        Raises Overloaded if the wait takes too long. On an event loop, or for calls that may park, a full window raises
+        Overloaded at once.
+        """
         if not self.is_full or call.flags & GIVES_BACK:
             return
         until_s = min(time.monotonic() + self._config.quorum_timeout_s, call.deadline_s or math.inf)
@@ -371,7 +375,10 @@ class Window:
             sleeper.sleep(_POLL_S)
 
     async def turn(self) -> None:
-        """Wait until there is room. The coroutines of one loop proceed in order of arrival; only the first polls."""
+        """Wait until the limit allows another call.
+
+        The coroutines of one event loop proceed in order of arrival, and only the first of them polls.
+        """
         async with self._queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
             while self.is_full:
                 if self._is_for_parking:
@@ -440,7 +447,7 @@ class Bell(Protocol):
     """A signal for which a Ray task can wait without occupying its CPU."""
 
     def wait(self, timeout_s: float | None) -> None:
-        """Block until the bell has rung, or the time is over."""
+        """Block until ``ring`` is called, or until ``timeout_s`` has passed."""
 
     def ring(self) -> None:
         """End the wait. Any thread may call this, and it does not block."""
@@ -453,13 +460,13 @@ class RayTasks(Protocol):
     is_actor: bool
 
     def of_caller(self) -> str:
-        """Return the name of the task that the calling thread works for, empty for none."""
+        """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
 
     def is_running(self, name: str) -> bool:
         """Return whether this task runs. Any thread may call it."""
 
     def new_bell(self) -> Bell | None:
-        """Return a bell for the calling thread, or None if that thread cannot give a CPU back."""
+        """Return a ``Bell`` for the calling thread to wait on, or None if that thread cannot free its task's CPU."""
 
 
 ray_tasks: RayTasks | None = None
@@ -494,9 +501,10 @@ def _name_of(task: asyncio.Task[object], thread: str) -> str:
 def current_owner() -> str:
     """Return the name of the calling thread or task, unique within the process.
 
-    An owner is to a replicated lock what a thread is to one of ``threading``: it is a session, which the ensemble adds,
-    plus this name. The name has up to three parts: a number for the thread, which is never used again; a number for the
-    asyncio task, if there is one; and the name of the Ray task, if there is one (see ``ray_private``).
+    A ``threading.RLock`` is held by a thread; a replicated lock is held by an owner. An owner consists of this name and
+    the session, which the ensemble adds. The name has up to three parts: a number for the thread, which is never used
+    again; a number for the asyncio task, if there is one; and the name of the Ray task, if there is one (see
+    ``ray_private``).
     """
     name = _thread.name
     if not name:

@@ -47,10 +47,10 @@ _LEADERLESS_S = 0.2
 _SUPERVISE_INTERVAL_S = 0.5
 #: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
-#: Duration of a blocking call on a running event loop before a warning.
+#: A warning is logged if a blocking call holds up a running event loop for this long.
 _LOOP_HELD_UP_S = 0.5
-#: A burst of calls is sent after every so many calls, so that the leader works on those while the caller makes the next
-#: ones.
+#: In a burst, the caller lets the client's thread send after this many calls. The leader can then work on these calls
+#: while the caller makes more.
 _BURST_CALLS = 128
 _IN_FINALIZER = (
     "The garbage collector ran this call on the client's own thread, which cannot wait for the result. The call may "
@@ -117,7 +117,7 @@ class Client:
         is_current: Callable[[], bool] = lambda: True,
         start_gateway: Callable[[], object] | None = None,
     ) -> None:
-        """The client closes itself when ``is_wanted``, called on its own thread now and then, returns False.
+        """Create a client. Its thread calls ``is_wanted`` periodically, and closes the client if the result is False.
 
         Without a ``discovery`` the client gets the members' addresses by ``learn``. ``gateway`` is the index of this
         node's gateway, if known. ``is_current`` is called while there is no leader, and returns whether the ensemble's
@@ -183,11 +183,11 @@ class Client:
         return self.caller.participant.directory
 
     def learn(self, directory: Directory) -> None:
-        """Merge a directory that was found by other means."""
+        """Tell the client members' addresses that came from elsewhere, such as a ticket or the parent process."""
         self.on_loop(self.caller.participant.learn, self.caller.participant.me, directory)
 
     def descriptors(self) -> list[int]:
-        """Return the file descriptors of its connections, for a forked child to close."""
+        """Return the file descriptors of the client's connections, for a forked child to close."""
         fast = self._fast_path.connection()
         return [*self.caller.participant.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
 
@@ -203,7 +203,7 @@ class Client:
             self.on_loop(self.caller.begin, call)
 
     def cancel(self, call: PendingCall) -> None:
-        """Undo a call whose caller was cancelled or interrupted, or finish it if it is a release."""
+        """Cancel a call whose caller was cancelled or interrupted. A release is not cancelled, but still executed."""
         if not call.has_raised:
             self.on_loop(self.caller.cancel, call)
 
@@ -320,7 +320,7 @@ class Client:
     # The threads.
 
     def on_loop(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Run a step on the loop, after all earlier ones. A burst of steps wakes the loop only once."""
+        """Queue ``step(*arguments)`` for the client's event loop. Steps run in order; a burst wakes the loop once."""
         self._inbox.append((step, arguments))
         if not self._is_awake:
             self._is_awake = True
@@ -337,7 +337,10 @@ class Client:
             self._callbacks.put(callback)
 
     def finalize(self, watched: object, step: Callable[[], object]) -> Finalizer:
-        """Run a step on the loop once ``watched`` is garbage, unless the result is removed from ``finalizers``."""
+        """Run ``step`` on the client's event loop after ``watched`` has been garbage-collected.
+
+        To prevent that, remove the returned ``Finalizer`` from ``finalizers``, and drop it.
+        """
         finalizer = Finalizer(watched, self._due.append)
         finalizer.step = step
         self.finalizers.add(finalizer)
@@ -368,7 +371,7 @@ class Client:
             finalizer.step()
 
     def _fail_inbox(self) -> None:
-        """Fail the calls that were handed over too late for the loop."""
+        """Fail the calls that are still queued for the client's event loop after that loop has ended."""
         self._is_awake = False
         with contextlib.suppress(IndexError):  # It is empty. Other threads may take from it too.
             while True:
@@ -418,7 +421,7 @@ class Client:
             del callback
 
     def _stop(self) -> None:
-        """Stop the loop. Later calls do nothing: they would interrupt the steps that shut the client down."""
+        """Stop the client's event loop, but only once: a second stop would interrupt the client's shutdown."""
         if not self._is_ending:
             self.is_closed = self._is_ending = True
             self._loop.stop()

@@ -41,7 +41,7 @@ _OPEN_AFTER_CALLS = 3
 _OPEN_AGAIN_S = 1.0
 #: How long a thread waits for its reply. Then the loop takes over, which handles timeouts and changes of leader.
 PATIENCE_S = 0.1
-#: After this time ``end_if_late`` closes the connection under a call.
+#: ``end_if_late`` shuts the connection down if a call has waited on it for this long.
 _LATE_S = 2 * PATIENCE_S
 
 
@@ -91,7 +91,10 @@ class FastConnection(BlockingConnection):
                     raise ConnectionAbortedError("the replica does not lead")
 
     def end_if_late(self) -> None:
-        """End an exchange that is overdue. The kernel's timeout may never expire, since each signal restarts it."""
+        """Shut the socket down if a reply is overdue, which wakes the thread that waits for the reply.
+
+        The socket's own timeout is not enough, because every signal restarts that timeout.
+        """
         if time.monotonic() > self._late_at_s:
             with contextlib.suppress(OSError):  # It is closed.
                 self._sock.shutdown(socket.SHUT_RDWR)
@@ -116,7 +119,10 @@ class FastPath:
         self._is_closed = False
 
     def attempt(self, call: PendingCall) -> None:
-        """Try to finish a ``NEW`` call. If it has no ending afterwards, the loop has to take it over."""
+        """Try to send a ``NEW`` call and read its reply on the calling thread.
+
+        If ``call.ending`` is still None afterwards, the call has to be passed to the client's event loop.
+        """
         caller = self._caller
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
             return
@@ -161,7 +167,7 @@ class FastPath:
         return True
 
     def tick(self) -> None:
-        """End an exchange that takes too long."""
+        """Wake the thread that is using the connection, if its reply is overdue."""
         connection = self.connection()
         if connection is not None and not self._free:
             connection.end_if_late()

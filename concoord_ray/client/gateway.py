@@ -63,7 +63,7 @@ _ORPHANED = (
 
 @dataclass(slots=True)
 class _Mailbox:
-    """The meeting point of one ``collect`` task and its result. Either may arrive first."""
+    """Holds one call's result for the ``collect`` task that returns it. The task or the result may arrive first."""
 
     #: When the mailbox was created, or its client was last seen connected.
     wanted_at_s: float
@@ -112,7 +112,10 @@ class GatewayRole(LeaderClient):
         return for_reader(mailbox.result, mailbox.token)
 
     async def post(self, key: str, result: Result, token: object) -> None:
-        """Deliver a result that comes with a token. Ray counts a token only if it travels in a Ray call, such as this.
+        """Deliver a result that contains handles to the ``collect`` task with this key.
+
+        ``token`` is an ObjectRef that keeps the result's unnamed objects alive. Ray counts it only if it travels in a
+        Ray call, so such a result cannot come over the client's connection.
 
         Returns only when the ref has resolved, so that Ray repeats this call too if the gateway dies before.
         """
@@ -213,7 +216,7 @@ class GatewayRole(LeaderClient):
                 mailbox.is_discarded.set()
 
     def _discard_orphans(self, now_s: float) -> None:
-        """Give up the mailboxes of clients that are gone.
+        """Discard the ``_Mailbox`` of each call whose client has long been disconnected.
 
         A mailbox whose client is unknown stays while any connected client is silent, since it may belong to that
         client.
@@ -249,7 +252,7 @@ class GatewayClient:
         self.member: Member | None = None
         #: The calls whose refs have not resolved, by key.
         self.calls: dict[str, PendingCall] = {}
-        #: The keys among them whose results go to the gateway by a Ray call, and not over the connection.
+        #: The keys of those ``calls`` whose results go to the gateway by a Ray call, and not over the connection.
         self._sent_by_ray: set[str] = set()
         #: The keys whose results are still to be posted, and the keys that the gateway has not been told of.
         self._to_post: deque[str] = deque()
@@ -258,11 +261,11 @@ class GatewayClient:
         self.resolved: deque[str] = deque()
         self._update_at_s = 0.0
         self._session = 0
-        #: When this process disconnects unless it uses the gateway again; None if it has.
+        #: When this process disconnects unless it uses the gateway again; None if it has disconnected.
         self._idle_at_s: float | None = time.monotonic() + _LINGER_S
 
     def use(self) -> None:
-        """Connect, or stay connected for a while longer."""
+        """Connect to the gateway, or postpone the idle disconnect if this process is connected already."""
         was_idle, self._idle_at_s = self._idle_at_s is None, time.monotonic() + _LINGER_S
         if was_idle:
             self.dial()
@@ -276,7 +279,10 @@ class GatewayClient:
         self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
 
     def served_by(self, gateway: Member) -> None:
-        """Send a gateway all keys and results, and this process's pid, since it may be a new gateway."""
+        """Note that a gateway has accepted this process's connection.
+
+        The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
+        """
         self.member = gateway
         self._to_announce = list(self.calls)
         self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
@@ -292,7 +298,7 @@ class GatewayClient:
             self._node.send(self.member, WatchProcess(session, os.getpid(), started))
 
     def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
-        """Post the result of a call, when it has one, to the task with this key.
+        """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
 
         If the result contains handles, ``send_by_ray`` is called instead. It must lead to ``GatewayRole.post``.
         """
@@ -335,7 +341,7 @@ class GatewayClient:
                 self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
 
     def _send_posts(self) -> None:
-        """Post results while the connection has room: many large ones do not fit at once."""
+        """Send queued results to the gateway until the send buffer is full, and continue when the buffer has room."""
         while self._to_post and self.member is not None:
             if not self._node.links.has_room(self.member):
                 self._node.links.when_room(self.member, self._send_posts)
@@ -383,7 +389,10 @@ class Watches:
         return len(self._watched)
 
     def watch(self, watch: WatchProcess) -> None:
-        """Watch a process for its session, which replaces an earlier session of the same process."""
+        """Start to watch a client's process, so that ``died`` is called with its session when the process ends.
+
+        If the process is watched already, the new session replaces the earlier session.
+        """
         known = self._watched.get(watch.pid)
         if known is not None and known.watch.started == watch.started:
             self._watched[watch.pid] = known._replace(watch=watch)

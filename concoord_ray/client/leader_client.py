@@ -36,7 +36,7 @@ class LeaderClient(ParticipantOwner):
         await self.participant.stop()
 
     def ended(self, ending: Ending) -> None:
-        """Handle a call that ended."""
+        """Handle the reply to a request, or the request's failure. Subclasses must implement this."""
         raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
 
     def why_unreachable(self) -> Absence:
@@ -79,7 +79,7 @@ class LeaderClient(ParticipantOwner):
                 self.ended(ending)
 
     def _send_held(self) -> None:
-        """Send held messages while the connection has room: large arguments of many calls do not fit at once.
+        """Send queued messages to the leader until the send buffer is full, and continue when the buffer has room.
 
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
@@ -109,7 +109,7 @@ class LeaderClient(ParticipantOwner):
 
     @override
     def connected(self, member: Member) -> None:
-        """A replica says at once whether it leads."""
+        """Note a new connection. If it is to a replica, that replica's first message will say whether it leads."""
         if member.role is Role.REPLICA:
             self._replicas[member.index] = member
             self.requests.connected(member.index, time.monotonic())

@@ -115,7 +115,10 @@ class Leadership:
         self._choose(now_s)
 
     def follows(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
-        """Note that a replica does not lead, which one does, and whether it reaches a majority of the acceptors."""
+        """Note that the replica at ``index`` is a follower.
+
+        ``leader`` is the replica that it follows, and ``has_quorum`` says whether it reaches a majority of acceptors.
+        """
         self.gone(index, now_s)
         self._following[index] = leader, has_quorum
 
@@ -128,7 +131,11 @@ class Leadership:
         self._choose(now_s)
 
     def heard(self, index: int, now_s: float) -> None:
-        """Note any other message of a replica. A silent leader leads again, unless another one does."""
+        """Note that a replica has sent a message, and so is alive.
+
+        If the replica was dropped as leader because it was silent, it counts as the leader again, unless a different
+        replica leads by now.
+        """
         if index == self.leader:
             self._heard_at_s = now_s
         elif index in self._silent:
@@ -246,7 +253,7 @@ Ending = Union[Reply, Failed]
 class _Pending(msgspec.Struct, gc=False):
     message: Request | Read
     since_s: float
-    #: Its position in the order of submission.
+    #: The request's rank in the order of submission.
     order: int
     #: How often the request was sent, not counting the times that the leader answered ``Busy``.
     sent: int = 0
@@ -264,7 +271,8 @@ _FIRST_OFFER = 16
 class RequestSender:
     """Sends requests to the leader until they are answered.
 
-    After every step its user takes messages from ``outbox`` and ended calls from ``endings``.
+    This class does no I/O. After calling any method, send the messages in ``outbox``, and handle the replies and
+    failures in ``endings``.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
@@ -441,7 +449,7 @@ class RequestSender:
             self._offer = _FIRST_OFFER
 
     def _give_up(self, cutoff_s: float) -> None:
-        """Fail the requests made before ``cutoff_s``, since the leader accepts none.
+        """Fail the waiting requests that were made before ``cutoff_s``, because the leader keeps answering ``Busy``.
 
         A slow replica may be holding up the log, or user code may be holding up the leader.
         """
@@ -524,7 +532,7 @@ class ClientSession:
         self._kept_at_s = now_s
 
     def open(self, now_s: float) -> None:
-        """Request the session. Its number comes with the reply to (0, nonce), for ``opened``.
+        """Ask the leader to open the session. ``is_opening`` recognizes the reply; pass its session id to ``opened``.
 
         The locks of a killed process are free again within the TTL. The ensemble cannot tell it from a live process
         that is silent, for example because it holds the GIL. Such a process is sure of its session only for the lease
@@ -543,10 +551,10 @@ class ClientSession:
         return ending.session == 0 and ending.seq == self._nonce
 
     def entry(self, command: Command, *, readonly: bool = False) -> Entry:
-        """Number a command. Submit the entry to the session's request sender.
+        """Give a command the session's next seq, and return the entry, which is then to be given to ``RequestSender``.
 
-        Its reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and would
-        otherwise leave gaps in the acknowledged ranges.
+        The entry's reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and
+        would otherwise leave gaps in the acknowledged ranges.
         """
         if self.id is None:
             raise RuntimeError("the session is not open yet")

@@ -26,7 +26,7 @@ class _WatchedHandle(Protocol):
 
 
 class _WatchByCalls(Watch[K, V]):
-    """Calls ``changes`` whenever it has yielded all changes that it has received."""
+    """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
     def __init__(self, watched: _WatchedHandle, after: int, timeout: float | None) -> None:
         self.version = after
@@ -74,5 +74,5 @@ class WatchMethod:
         return _WatchByCalls(self._watched, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
-        """Refuse: the iterator belongs to this process."""
+        """Raise TypeError. ``watch`` has no ``.remote()``, because the iterator works only in the calling process."""
         raise TypeError("Write 'for change in handle.watch():'. For an ObjectRef, call handle.changes.remote(version).")
