@@ -45,7 +45,9 @@ _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
 
 
 def make_parser(command: str | None = None) -> argparse.ArgumentParser:
-    """Return the parser of the whole command line, or of one command. The ``run`` of its result executes the command.
+    """Return the argument parser for all subcommands, or only for the module that has ``command``.
+
+    The parsed options have a function ``run``, which executes the chosen subcommand.
 
     If Ray or dnspython is missing, the parser of the whole command line marks the commands that need it. Asking for the
     parser of such a command raises ConfigurationError.

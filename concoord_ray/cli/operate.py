@@ -224,7 +224,7 @@ def _status(options: argparse.Namespace) -> int:
 
 
 def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
-    """Return a status for JSON: addresses as "host:port", states and faults as text."""
+    """Convert a status to a dictionary for JSON. Addresses become "host:port", and states and faults become text."""
 
     def plain(member: MemberStatus) -> dict[str, Any]:
         fields = {field.name: getattr(member, field.name) for field in dataclasses.fields(member)}
@@ -340,7 +340,10 @@ def _ls(options: argparse.Namespace) -> int:
 
 
 def _names(name: str | None) -> dict[str, bool]:
-    """Return the names, each with whether it is quarantined."""
+    """Return the object names of the ensemble ``name``, each mapped to whether the object is quarantined.
+
+    If ``name`` is None, return the names of all ensembles, each mapped to False.
+    """
     if name is None:
         return dict.fromkeys(records.plan_names(), False)
     names = ensemble.list_objects(ensemble=name)
@@ -444,7 +447,7 @@ def _waiting(waiting: Waiting) -> tuple[str, ...]:
 
 
 def grant_of(holder: Holder) -> str:
-    """Return the fencing token of a grant, or its depth if that is above 1."""
+    """Describe a grant by its fencing token. Without a token, say how many times it is held, if more than once."""
     if holder.token is not None:
         return f"token {holder.token}"
     return f"{holder.depth} at once" if holder.depth > 1 else ""
@@ -456,7 +459,7 @@ def call_of(waiting: Waiting) -> str:
 
 
 def _who(who: Holder | Waiting) -> tuple[str, str]:
-    """Return the process, with the name that it has set, and its thread or task."""
+    """Return two table cells for a holder or waiter: its process, with the holder's name if any; its thread or task."""
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
     parts = [f"thread {thread}" if thread else "", f"task {task}" if task else ""]
@@ -525,7 +528,7 @@ def report_as_text(report: ObjectReport) -> str:
 
 
 def _kind(flags: int) -> str:
-    """Return whether a method reads only or may wait, as text."""
+    """Return the label for a method with these flags: "only reads", "may wait" or ""."""
     if flags & MethodFlag.READONLY:
         return "only reads"
     return "may wait" if flags & (MethodFlag.PARKS | MethodFlag.GUARDED) else ""
@@ -684,7 +687,7 @@ def _kill_session(options: argparse.Namespace) -> int:
 
 
 def ended_as_text(uses: SessionUses) -> str:
-    """Return what the session held, as text."""
+    """Return the output of ``kill-session``: what the ended session held, and how many of its calls were waiting."""
     return _session_lines(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
 
 
@@ -847,7 +850,7 @@ def duration(seconds: float) -> str:
 
 
 def existing_plan(name: str) -> Plan:
-    """Return the plan of the ensemble called ``name``. Raises ConfigurationError if there is none."""
+    """Return the identity and settings of the ensemble called ``name``. Raises ConfigurationError if there is none."""
     plan = records.find_plan(name)
     if plan is None:
         raise ConfigurationError(

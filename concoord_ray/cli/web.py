@@ -120,7 +120,10 @@ class Observer:
 
 
 class PageData:
-    """The page's data. Holders and waiters are queried apart from the status, since only a leader can report them."""
+    """The data that the web page shows: the ensemble's status and events, and who holds or waits for each object.
+
+    Holders and waiters are queried separately from the status, since only a leader can report them.
+    """
 
     def __init__(
         self,
@@ -139,7 +142,7 @@ class PageData:
 
 
 class Server(ThreadingHTTPServer):
-    """Serves the page and its data."""
+    """The HTTP server of ``concoord web``. It serves the web page at ``/``, and the page's data at ``/state``."""
 
     daemon_threads = True
 
@@ -165,7 +168,7 @@ class Server(ThreadingHTTPServer):
 
     @property
     def url(self) -> str:
-        """The page's URL for a browser."""
+        """The URL at which a browser finds the web page."""
         is_everywhere = self.server_name in ("0.0.0.0", "::")
         return f"http://{socket.gethostname() if is_everywhere else self._host(self.server_name)}:{self.server_port}/"
 
@@ -193,7 +196,7 @@ class PageHandler(BaseHTTPRequestHandler):
     timeout = _REQUEST_S
 
     def do_GET(self) -> None:
-        """Send the page, or its data."""
+        """Send the web page for ``/``, or its data as JSON for ``/state``."""
         if not self.server.accepts(self.headers.get("Host", "")):
             self._answer(403, "text/plain", b"This page is for this machine alone.\n")
         elif self.path == "/":
