@@ -1,9 +1,9 @@
-"""Wrap all that Ray does not promise to keep: its private names, and its workers' stacks. No other module uses these.
+"""Wrap Ray's internals: its private names, and the call stacks of its workers. No other module uses them.
 
-Each function is one capability. Its docstring ends with "Without it:" and says what is lost on a Ray that no longer has
-the name; the function then falls back to public names, or reports that it cannot do it. A test in ``tests/integration``
-removes all of these names but the key-value store. Elsewhere ruff refuses Ray's private modules (``TID251``), and
-``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
+Each function provides one capability. Its docstring ends with "Without it:", which says what is lost if a version of
+Ray no longer has the private name; the function then falls back to public names, or reports that it cannot do it. A
+test in ``tests/integration`` removes all of these names but the key-value store. Elsewhere ruff refuses Ray's private
+modules (``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
 """
@@ -52,7 +52,8 @@ _serials = itertools.count(1)
 _TRIAL_S = 5.0
 #: Longest wait for another process to put a value into the object store.
 _STORE_WITHIN_S = 60.0
-#: What a stored value refers to is kept this long after its ref is gone, so that the last reader can keep it itself.
+#: The handles in a value in the object store are held this long after the value's ref is gone. That gives the last
+#: reader time to record its own handles in the log.
 _HANDOVER_S = 5.0
 #: Interval of checks whether a value has been stored, and whether the refs of stored values still exist.
 _POLL_S = 0.2
@@ -176,7 +177,8 @@ def cluster_address(address: str) -> str:
 def draining_nodes() -> set[str]:
     """Return the ids of the nodes that Ray drains: after SIGTERM, ``ray drain-node``, or a notice of preemption.
 
-    Without it: none. Members leave a node in advance only after ``concoord drain``, and no gateway starts there.
+    Without it: return an empty set. Members then leave a node in advance only after ``concoord drain``, and no gateway
+    starts there.
     """
     draining = _find("ray._private.state", "state.get_draining_nodes")
     return set() if draining is None else set(draining())
@@ -223,7 +225,7 @@ def is_gcs_in_memory() -> bool:
 
     The head notes this in the key-value store when it starts, whether or not usage statistics are sent.
 
-    Without it: False. Under an autoscaler members spread over the workers, and ``status`` names these.
+    Without it: return False. Under an autoscaler, members then spread over the worker nodes, which ``status`` lists.
     """
     get = _find("ray.experimental.internal_kv", "_internal_kv_get")
     return get is not None and get("extra_usage_tag_gcs_storage", namespace="usage_stats") == b"memory"
@@ -239,7 +241,8 @@ def counts_references() -> bool:
     the constructor arguments of an actor that may restart: Ray builds the actor again from the pickle, even if the refs
     are gone.
 
-    Without it: False. Objects without a name whose handles were passed on exist until they are deleted.
+    Without it: return False. An unnamed object whose handle was sent to another process then exists until it is
+    deleted.
     """
     context = _find("ray._private.worker", "global_worker.get_serialization_context")
     is_for_ray = None if context is None else getattr(context(), "is_in_band_serialization", None)
@@ -350,9 +353,10 @@ _Store = Callable[[StoredValue], "ray.ObjectRef[Any]"]
 
 
 def store_for_owner(value: StoredValue) -> None:
-    """Put a value into this node's object store for the process that made its ref.
+    """Put a value into this node's object store, on behalf of the process that created the value's ObjectRef.
 
-    That process cannot do it itself: Ray would record there that the value was freed, and tell that to its readers.
+    The creating process cannot store the value itself: Ray would mark the value as freed in that process, and report
+    that to the ref's readers.
 
     Without it: raise AttributeError. The value is then copied into every task that gets its ref.
     """
@@ -409,7 +413,7 @@ class OwnRefs:
         self._make_answer = _find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
 
     def close(self) -> None:
-        """Stop using Ray's core, which ends the process if it is used while ``ray.shutdown`` takes it down."""
+        """Stop using Ray's core worker. Using it while ``ray.shutdown`` stops it would end this process."""
         self._is_closed = True
         until_s = time.monotonic() + _TRIAL_S
         while self._in_use and time.monotonic() < until_s:
@@ -418,7 +422,10 @@ class OwnRefs:
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[bool]:
-        """Make ``ray.shutdown`` wait for the block. The value is False if it has begun: then Ray must not be used."""
+        """Delay ``ray.shutdown`` until the ``with`` block ends.
+
+        Yields False if the shutdown has already begun. The block must not use Ray then.
+        """
         use = object()
         try:
             self._in_use.add(use)
@@ -427,7 +434,7 @@ class OwnRefs:
             self._in_use.discard(use)
 
     def bell(self) -> RefBell:
-        """Return a new bell. This is safe in a worker, because the bell rings while a task waits for it."""
+        """Return a new ``RefBell``. Unlike ``new``, this is safe in a worker: a bell rings only while a task waits."""
         key = ray.ObjectRef.from_random().binary()
         made: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
         register = functools.partial(self._register, key, ray.ObjectRef.nil(), self._address)
@@ -454,11 +461,13 @@ class OwnRefs:
             self._in_use.discard(use)
 
     def resolve(self, key: bytes, value: Any, store: _Store | None = None, kept: object = None) -> None:
-        """Set the value of the ``new`` ref with this ``binary()``, once. No effect after ``ray.shutdown``.
+        """Set the value of a ref that ``new`` has returned. ``key`` is the ref's ``binary()``.
+
+        Call this once per ref. It has no effect after ``ray.shutdown``.
 
         With ``store`` the value goes into the object store, and ``kept`` lives as long as the ref. ``store`` starts a
-        task on this node that calls ``store_for_owner``. Only one thread may pass it, and that thread waits for the
-        task. The value must contain no ObjectRef: Ray would then never forget this ref.
+        task on this node that calls ``store_for_owner``. Only one thread may pass ``store``, and that thread waits for
+        the task. The value must contain no ObjectRef: Ray would then never forget this ref.
         """
         try:
             self._in_use.add(key)
@@ -470,7 +479,10 @@ class OwnRefs:
             self._in_use.discard(key)
 
     def _store(self, key: bytes, value: Any, store: _Store, kept: object) -> bytes | None:
-        """Have a value put into the object store. Return the answer that sends readers there, None if it has failed."""
+        """Put a value into the object store by means of the task that ``store`` starts.
+
+        Return the encoded reply that points the ref's readers to the object store, or None if storing has failed.
+        """
         found, buffer = self._context.serialize(value), None
         stored = StoredValue(key, self._address, found.metadata, value if type(value) is bytes else found.to_bytes())
         try:
@@ -513,7 +525,7 @@ class OwnRefs:
 
 
 def own_refs() -> OwnRefs | None:
-    """Return a tested source of ObjectRefs that this process resolves itself; None if this Ray does not support it.
+    """Return an ``OwnRefs``, after checking that it works. Return None if this version of Ray does not support it.
 
     Without it: every ref comes from the gateway, and takes twice as long. A ref that nobody has read does not keep the
     unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
@@ -542,7 +554,7 @@ class Records:
         return found
 
     def put(self, key: str, value: bytes, *, overwrite: bool) -> bool:
-        """Set a key; without ``overwrite`` only if it has no value, atomically. Return whether it had one."""
+        """Set a key, and return whether it existed before. Without ``overwrite``, this is an atomic put-if-absent."""
         return bool(self._put(key, value, overwrite=overwrite, namespace=_NAMESPACE))
 
     def delete(self, key: str) -> None:
@@ -653,9 +665,10 @@ class WorkerTasks:
         return not is_other or _is_rays_own(bottom) or _yields(bottom)
 
     def new_bell(self) -> RefBell | None:
-        """Return a bell for the calling thread, or None if that thread cannot give a CPU back.
+        """Return a ``RefBell``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
 
-        As with ``ray.get``, only the thread that runs the task's function can.
+        Return None if the thread cannot free the CPU. As with ``ray.get``, only the thread that runs the task's
+        function can.
         """
         is_in_task = self._pid == os.getpid() and bottom_of_task(sys._getframe())[0] and self.of_caller()
         return self._own_refs.bell() if is_in_task and self._own_refs is not None else None

@@ -26,7 +26,10 @@ _POLL_S = 0.05
 
 
 class Faults:
-    """Injects faults into an ensemble. Each kill first waits for all members, so no series of kills loses state."""
+    """Injects faults into an ensemble.
+
+    Each ``kill_*`` method first waits until the ensemble is at full strength, so repeated kills never lose state.
+    """
 
     def __init__(self, target: ensemble.Ensemble) -> None:
         #: The ensemble that gets the faults.
@@ -41,9 +44,10 @@ class Faults:
         return self._kill(self.wait_ready().acceptors[0])
 
     def expire_session(self, session: int | None = None) -> None:
-        """End this process's session, or another, such as ``lock.inspect().holders[0].session``.
+        """End a session, by default this process's. Pass ``lock.inspect().holders[0].session`` to end a holder's.
 
-        What it held is released. Its waiting calls, or else its next call that is not read-only, raise SessionExpired.
+        Everything that the session held is released, and its waiting calls raise SessionExpired. If no call is waiting,
+        the process's next call that is not read-only raises SessionExpired.
         """
         client = attachment_to(self.ensemble.name).client
         client.wait_until_open(_PATIENCE_S)
@@ -73,10 +77,10 @@ class Faults:
 
 
 class SharedEnsembles:
-    """The ensembles of one pytest process, one of each size, under names that nobody else has.
+    """The ensembles that the tests of one pytest process share. There is one ensemble per size, with a unique name.
 
-    They run on the user's Ray if there is one, else on a Ray of their own. A user's fixture may start or stop Ray at
-    any time, so ``ray.init`` and ``ray.shutdown`` are wrapped until ``close``.
+    They run on the user's Ray cluster if Ray is initialized; otherwise this class starts a local Ray. A user's fixture
+    may start or stop Ray at any time, so ``ray.init`` and ``ray.shutdown`` are wrapped until ``close``.
     """
 
     def __init__(self) -> None:
@@ -91,7 +95,7 @@ class SharedEnsembles:
         self._patch.setattr(ray, "shutdown", self._on_shutdown)
 
     def close(self) -> None:
-        """Stop what was started here."""
+        """Restore ``ray.init`` and ``ray.shutdown``, stop the ensembles, and stop Ray if this class started it."""
         self._patch.undo()
         self._stop_ensembles()
         if self._owns_ray:
