@@ -443,7 +443,8 @@ class ReplicaRole(ParticipantOwner):
     def _snapshot_failed(self, error: SnapshotFailed, fault: Verdict | None) -> None:
         """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way.
 
-        Ask the leader to quarantine the object at fault if its pickling crashed or hung, or if the log is filling up.
+        Ask the leader to quarantine the object at fault if its pickling crashed or hung, or if the ensemble cannot go
+        on without a snapshot: because the log is filling up, or because the next view change waits for one.
         """
         service, now_s = self._service, time.monotonic()
         if service is None:
@@ -451,8 +452,10 @@ class ReplicaRole(ParticipantOwner):
         if str(error) != service.state.trials.failure:
             logger.warning("%s: %s", self.participant.me, error)
         service.state.failed(str(error), now_s)
-        if fault is None and error.object_id and is_long(service.replica.learner.log_bytes, self._config):
-            cause = f"has failed until the log was half full: {error}"
+        replica = service.replica
+        blocks_views = replica.truncation.durable_below(replica.view) < replica.view.first_slot
+        if fault is None and error.object_id and (blocks_views or is_long(replica.learner.log_bytes, self._config)):
+            cause = f"has failed until {'the members changed' if blocks_views else 'the log was half full'}: {error}"
             fault = Verdict((error.object_id,), "__getstate__", cause, kind=FaultKind.PICKLING)
         if fault is not None:
             service.state.tell_leader(fault, now_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from tests.integration.waiting import until
 from tests.machine.log import calling
-from tests.support.members import members
+from tests.support.members import Members, members
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -45,3 +46,28 @@ def test_an_acceptor_that_lost_its_journal_does_not_find_its_incarnation_in_anot
         shutil.rmtree(second)  # The later directory was the one in use.
         here.start(Role.ACCEPTOR, 1)
         assert here.roles[Role.ACCEPTOR, 1].participant.me != before
+
+
+class Spoiled:
+    def spoil(self) -> None:
+        self.numbers = (number for number in range(3))
+
+
+@pytest.mark.slow
+def test_lost_acceptors_are_replaced_again_and_again_although_an_object_cannot_be_pickled() -> None:
+    """A view change is complete only when snapshots have reached it, so the object must not prevent snapshots."""
+    with members(acceptors=3, replicas=3) as here:
+        increment, spoiled = calling(here.create(Counter).object_id, "increment"), here.create(Spoiled).object_id
+        here.client.call(calling(spoiled, "spoil"))
+        for index in range(3):
+            here.stop(Role.ACCEPTOR, index)
+            shutil.rmtree(here.boot(Role.ACCEPTOR, index).data_directory(here.scratch.name))
+            here.start(Role.ACCEPTOR, index)
+            until(partial(votes, here, index))
+            assert here.client.call(increment) == index + 1
+        assert {each.object_id for report in here.directory().members for each in report.quarantined} == {spoiled}
+
+
+def votes(here: Members, index: int) -> bool:
+    """Return whether an acceptor has joined a view."""
+    return here.roles[Role.ACCEPTOR, index].participant.own_report().view is not None
