@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import socket
 import socketserver
 import subprocess
@@ -274,7 +275,7 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     server, other = NameServer(DOMAIN, "127.0.0.1", 0), NameServer(DOMAIN, "127.0.0.2", 0)
     followers = [EnsembleWatch(DOMAIN, first.where, None, each, each.address) for each in (server, other)]
     is_ended = threading.Event()
-    threads = [threading.Thread(target=each.follow, args=(is_ended,)) for each in followers]
+    threads = [threading.Thread(target=each.follow, args=(is_ended,), daemon=True) for each in followers]
     for thread in threads:
         thread.start()
 
@@ -291,6 +292,7 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     assert Proxy("locks.example")._concoord_call("increment", (), {}) == 1
 
     ensemble.stop(Role.ACCEPTOR, 1)
+    shutil.rmtree(ensemble.boot(Role.ACCEPTOR, 1).data_directory(ensemble.scratch.name))  # So the view changes.
     ensemble.start(Role.ACCEPTOR, 1)
     (moved,) = (f"{each.address}" for each in ensemble.directory().members if each.member[:2] == (Role.ACCEPTOR, 1))
     news = {'"concoord view 1"', f'"acceptor 1 {moved}"'}
@@ -314,7 +316,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     begun, other = Terminal(ensemble), Terminal(ensemble)
     server = NameServer(DOMAIN, "127.0.0.1", 0)
     watch, is_ended = EnsembleWatch(DOMAIN, begun.where, None, server, server.address), threading.Event()
-    thread = threading.Thread(target=watch.follow, args=(is_ended,))
+    thread = threading.Thread(target=watch.follow, args=(is_ended,), daemon=True)
     thread.start()
     until(lambda: len(watch._served) == 2)
     begun.close()
