@@ -35,7 +35,7 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
-from concoord_ray.protocol.commands import Outcome, Verdict
+from concoord_ray.protocol.commands import Outcome, Verdict, decode_refusal
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.threadingobject import (
@@ -400,6 +400,13 @@ class ExactlyOnce:
         if known != slot:
             raise Broken(self, f"call {key} was executed in slot {known} and, by {by}, in slot {slot}")
 
+    def check_refusal(self, by: Member, reply: Reply) -> None:
+        """``SessionExpired`` says that a retry is safe, so a call that was executed and answered must never get it."""
+        key = reply.session, reply.seq
+        is_answered = reply.outcome is Outcome.REFUSED and key in self.executed and key in self.replies
+        if is_answered and decode_refusal(reply.payload).error == "SessionExpired":
+            raise Broken(self, f"{by} said that call {key} was not executed, but it was, in slot {self.executed[key]}")
+
     def replied(self, by: Member, reply: Reply) -> None:
         if reply.outcome is Outcome.REFUSED or reply.session == 0:
             return
@@ -523,6 +530,8 @@ class Watch:
         digest = 0
         for reply in replies:
             self.once.replied(by, reply)
+            if not self.verdicts:  # A verdict may undo a call that one replica has answered.
+                self.once.check_refusal(by, reply)
             digest = zlib.crc32(reply.payload, zlib.crc32(repr((reply.session, reply.seq)).encode(), digest))
         self.execution.check(by, slot, value, 0 if self.is_flaky else zlib.crc32(repr(state).encode(), digest))
 

@@ -156,9 +156,9 @@ STATE_MACHINE = (
         "a retry in an ended session is told that the call never ran, though it did",
         Kind.FULL,
         replacing(EndedSessions, "error", lambda self, session, seq: SessionExpired("ended")),
-        frozenset({"Linearizable", "MutualExclusion"}),
+        frozenset({"ExactlyOnce"}),
         60,
-        first_seed=80036,
+        first_seed=709,
     ),
     Mutant(
         "a replica keeps its reply routes after it steps down",
@@ -448,7 +448,6 @@ GRANTS = (
         lambda: patch.object(Holdings, "undo", _only_what_is_out(Holdings.undo)),
         frozenset({"NoLostWakeups"}),
         50,
-        first_seed=681,
     ),
     Mutant(
         "a cancelled acquire of several permits keeps them",
