@@ -51,7 +51,7 @@ class Faults:
         """
         client = attachment_to(self.ensemble.name).client
         client.wait_until_open(_PATIENCE_S)
-        ensemble.kill_session(session or client.caller.session_id or 0, ensemble=self.ensemble.name)
+        ensemble.kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
 
     def wait_ready(self) -> EnsembleStatus:
         """Wait until the ensemble is at full strength, and return its status. Raises CallTimeout after two minutes."""

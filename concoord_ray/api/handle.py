@@ -212,7 +212,7 @@ class Method(Generic[P, R]):
         """
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
-            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
+            client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
 
 

@@ -199,7 +199,7 @@ class _ProxiedObject(NamedTuple):
     ) -> Call:
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
-            client.caller.tasks[owner.partition(IN_TASK)[2]] = 0
+            client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
 
 

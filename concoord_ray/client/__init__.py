@@ -1,8 +1,8 @@
 """The client side of an ensemble. It needs no Ray.
 
 - ``calls``: the record of one call, and how its reply becomes a value or an exception.
-- ``caller``: moves each call through its states, and opens and renews this process's session.
-- ``client``: the thread that runs ``caller``, and the ways to wait for a call.
+- ``tracker``: moves each call through its states, and opens and renews this process's session.
+- ``client``: the thread that runs ``tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
 - ``blocks``: ``with`` statements. ``watch``: the iterator over an object's changes.

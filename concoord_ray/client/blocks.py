@@ -61,7 +61,7 @@ class _BlockState:
 
     def abandon(self, client: Client) -> None:
         """Release the grant, or cancel the call for it, unless the block has done so. Runs on the client's loop."""
-        client.caller.cancel(self.release or self.acquire)
+        client.tracker.cancel(self.release or self.acquire)
         self.acquire.is_taken = True
 
 

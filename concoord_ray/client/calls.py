@@ -52,7 +52,7 @@ KEEP_CPU_S = 0.01
 
 
 class CallState(Enum):
-    """The state of a call. ARCHITECTURE.md draws the transitions, and ``caller.Caller`` makes them."""
+    """The state of a call. ARCHITECTURE.md draws the transitions, and ``tracker.CallTracker`` makes them."""
 
     #: The call has not been handed to the client's loop yet.
     NEW = auto()

@@ -1,7 +1,7 @@
 """A process's connection to one ensemble, for callers on any thread and any event loop. It needs no Ray.
 
-One thread with one event loop runs the ``Caller``. A call is handed to it by ``begin``; ``call``, ``call_async`` and
-``submit`` add a way to wait.
+One thread with one event loop runs the ``CallTracker``. A call is handed to it by ``begin``; ``call``, ``call_async``
+and ``submit`` add a way to wait.
 
 The loop never waits for another thread, and shares no lock with one. The garbage collector can run a finalizer on any
 thread at any moment, and that finalizer may make a call and wait for the loop.
@@ -27,10 +27,10 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.client.caller import NO_RESULT, Caller
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Sleeper, Window
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
+from concoord_ray.client.tracker import NO_RESULT, CallTracker
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
@@ -136,10 +136,10 @@ class Client:
         self._loop = new_event_loop()
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
-        self.caller = Caller(
+        self.tracker = CallTracker(
             boot, discovery or Hints(self), description, gateway, on_stop=self._stop, on_tick=self._tick
         )
-        self._fast_path = FastPath(self.caller, self.on_loop)
+        self._fast_path = FastPath(self.tracker, self.on_loop)
         #: Steps for the loop. Each stays here until it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_awake = False
@@ -161,7 +161,7 @@ class Client:
         if self.is_closed:
             return
         self.is_closed = True
-        self.on_loop(self.caller.close_session, self._stop)
+        self.on_loop(self.tracker.close_session, self._stop)
         if not self.is_on_loop:
             self._thread.join(timeout_s)
             self.on_loop(self._stop)
@@ -170,7 +170,7 @@ class Client:
     @property
     def is_gone(self) -> bool:
         """Whether the client is closed because the ensemble was shut down, or another ensemble has taken its name."""
-        return self.caller.is_gone
+        return self.tracker.is_gone
 
     @property
     def is_on_loop(self) -> bool:
@@ -180,16 +180,16 @@ class Client:
     @property
     def directory(self) -> Directory:
         """The members and their addresses, as far as this process knows."""
-        return self.caller.participant.directory
+        return self.tracker.participant.directory
 
     def learn(self, directory: Directory) -> None:
         """Tell the client members' addresses that came from elsewhere, such as a ticket or the parent process."""
-        self.on_loop(self.caller.participant.learn, self.caller.participant.me, directory)
+        self.on_loop(self.tracker.participant.learn, self.tracker.participant.me, directory)
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the client's connections, for a forked child to close."""
         fast = self._fast_path.connection()
-        return [*self.caller.participant.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
+        return [*self.tracker.participant.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
 
     # Calls. Their ``flags`` are those of ``MethodFlag``.
 
@@ -198,18 +198,18 @@ class Client:
         if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
             time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
         if self.is_closed:
-            call.fail(self.caller.closed_error(may_have_run=call.may_be_sent))
+            call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent))
         else:
-            self.on_loop(self.caller.begin, call)
+            self.on_loop(self.tracker.begin, call)
 
     def cancel(self, call: PendingCall) -> None:
         """Cancel a call whose caller was cancelled or interrupted. A release is not cancelled, but still executed."""
         if not call.has_raised:
-            self.on_loop(self.caller.cancel, call)
+            self.on_loop(self.tracker.cancel, call)
 
     def run(self, call: PendingCall) -> None:
         """Start a call, and block until it has ended. A caller that is interrupted has to ``cancel`` it."""
-        if not self._inbox and self.caller.newest is None:  # Else it could overtake an earlier call.
+        if not self._inbox and self.tracker.newest is None:  # Else it could overtake an earlier call.
             self._fast_path.attempt(call)
             if call.ending is not None:
                 return
@@ -228,7 +228,7 @@ class Client:
         This does not wait on an event loop. Nor does it wait while an earlier call is unanswered, so only the first
         call of a burst waits.
         """
-        may_wait = not self._inbox and self.caller.newest is None and asyncio._get_running_loop() is None
+        may_wait = not self._inbox and self.tracker.newest is None and asyncio._get_running_loop() is None
         self.begin(call)
         return may_wait and call.wait(wait_s)
 
@@ -285,37 +285,37 @@ class Client:
     def check_open(self) -> None:
         """Raise NoSuchObject or SessionExpired if the client is closed."""
         if self.is_closed:
-            raise self.caller.closed_error(may_have_run=False)
+            raise self.tracker.closed_error(may_have_run=False)
 
     def wait_until_open(self, timeout_s: float) -> None:
         """Wait until the ensemble has opened a session for this process. Raises QuorumLost or Overloaded if not."""
-        until_s, caller, sleeper = time.monotonic() + timeout_s, self.caller, Sleeper()
-        while caller.session_id is None:
+        until_s, tracker, sleeper = time.monotonic() + timeout_s, self.tracker, Sleeper()
+        while tracker.session_id is None:
             self.check_open()
             if time.monotonic() >= until_s:
-                if isinstance(caller.refusal, Overloaded):
-                    raise caller.refusal
+                if isinstance(tracker.refusal, Overloaded):
+                    raise tracker.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."
                 raise QuorumLost(
                     f"Ensemble {self.boot.name!r} did not open a session for this process within {timeout_s:.1f} s; "
-                    f"nothing was sent. {caller.requests.absence() if caller.requests.leader is None else slow}"
+                    f"nothing was sent. {tracker.requests.absence() if tracker.requests.leader is None else slow}"
                 )
-            self.on_loop(caller.open_session)
-            sleeper.sleep(_POLL_S if caller.refusal is None else _SUPERVISE_INTERVAL_S)
+            self.on_loop(tracker.open_session)
+            sleeper.sleep(_POLL_S if tracker.refusal is None else _SUPERVISE_INTERVAL_S)
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:
         """Let this process be silent for ``seconds`` within the block, without losing its session."""
-        self.caller.leases.append(seconds)
+        self.tracker.leases.append(seconds)
         try:
             call = PendingCall(SetLease(0))
-            self.on_loop(self.caller.update_lease, call)
+            self.on_loop(self.tracker.update_lease, call)
             call.wait()
             call.result()
             yield
         finally:
-            self.caller.leases.remove(seconds)
-            self.on_loop(self.caller.update_lease, None)
+            self.tracker.leases.remove(seconds)
+            self.on_loop(self.tracker.update_lease, None)
 
     # The threads.
 
@@ -347,7 +347,7 @@ class Client:
         return finalizer
 
     def _drain(self) -> None:
-        self.caller.participant.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
+        self.tracker.participant.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
         self._is_awake = False
@@ -356,7 +356,7 @@ class Client:
             step, arguments = inbox[0]
             step(*arguments)
             inbox.popleft()
-        self.caller.perform()
+        self.tracker.perform()
 
     def _tick(self) -> None:
         """Run the finalizers that are due.
@@ -377,13 +377,13 @@ class Client:
             while True:
                 for call in self._inbox.popleft()[1]:
                     if isinstance(call, PendingCall):
-                        call.fail(self.caller.closed_error(may_have_run=call.may_be_sent))
+                        call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent))
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)
-        watch = self.caller.participant.fail_stop.watch
-        tasks = [watch(self._loop.create_task(each)) for each in (self.caller.start(), self._supervise())]
+        watch = self.tracker.participant.fail_stop.watch
+        tasks = [watch(self._loop.create_task(each)) for each in (self.tracker.start(), self._supervise())]
         try:
             self._loop.run_forever()
         finally:
@@ -392,7 +392,7 @@ class Client:
             for task in tasks:
                 task.cancel()
             self._loop.run_until_complete(self._shut_down())
-            self.caller.abandon()  # What was handed over meanwhile.
+            self.tracker.abandon()  # What was handed over meanwhile.
             self._loop.close()
             self._fail_inbox()
             self._callbacks.put(None)
@@ -405,12 +405,12 @@ class Client:
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
         while True:
             self._drain()
-            self.caller.abandon()
-            is_awaited = self.is_gone and self.caller.gateway.member is not None and time.monotonic() < until_s
+            self.tracker.abandon()
+            is_awaited = self.is_gone and self.tracker.gateway.member is not None and time.monotonic() < until_s
             if not is_awaited or all(window.is_empty for window in self.windows.values()):
                 break
             await asyncio.sleep(_POLL_S)
-        await self.caller.stop()
+        await self.tracker.stop()
 
     def _run_callbacks(self) -> None:
         while (callback := self._callbacks.get()) is not None:
@@ -428,16 +428,18 @@ class Client:
 
     async def _supervise(self) -> None:
         """Poll for what Ray does not report: its own shutdown, the end of the ensemble, and a missing gateway."""
-        caller = self.caller
+        tracker = self.tracker
         while self._is_wanted():
-            was_busy = caller.is_busy
+            was_busy = tracker.is_busy
             await asyncio.sleep(_SUPERVISE_INTERVAL_S)
-            needs_gateway = bool(self._start_gateway) and was_busy and caller.is_busy and caller.gateway.member is None
-            is_leaderless = caller.requests.leaderless_s(time.monotonic()) > _LEADERLESS_S
+            needs_gateway = (
+                bool(self._start_gateway) and was_busy and tracker.is_busy and tracker.gateway.member is None
+            )
+            is_leaderless = tracker.requests.leaderless_s(time.monotonic()) > _LEADERLESS_S
             if (is_leaderless or needs_gateway) and not self._is_asking:
                 self._is_asking = True
                 in_background(self._ask_ray, None if is_leaderless else self._start_gateway)
-        self.on_loop(caller.close_session, self._stop)
+        self.on_loop(tracker.close_session, self._stop)
         await asyncio.sleep(CLOSE_TIMEOUT_S)
         self._stop()
 
@@ -449,7 +451,7 @@ class Client:
         try:
             if not self._is_current():
                 logger.info("ensemble %r (%s) no longer exists", self.boot.name, self.boot.ensemble)
-                self.on_loop(self.caller.gone)
+                self.on_loop(self.tracker.gone)
             elif start_gateway is not None:
                 start_gateway()
         except Exception as error:  # Any error of Ray. It is asked again.

@@ -18,8 +18,8 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
+from concoord_ray.client.tracker import CallTracker
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.net.blocking import BlockingConnection
@@ -107,8 +107,8 @@ def _answers(message: Request | Read | Reply, entry: Entry) -> bool:
 class FastPath:
     """Opens, lends and replaces the one ``FastConnection`` of a client. Thread-safe."""
 
-    def __init__(self, caller: Caller, on_loop: Callable[..., None]) -> None:
-        self._caller = caller
+    def __init__(self, tracker: CallTracker, on_loop: Callable[..., None]) -> None:
+        self._tracker = tracker
         self._on_loop = on_loop
         #: The connection, while no call uses it.
         self._free: deque[FastConnection] = deque()
@@ -123,7 +123,7 @@ class FastPath:
 
         If ``call.ending`` is still None afterwards, the call has to be passed to the client's event loop.
         """
-        caller = self._caller
+        tracker = self._tracker
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
             return
         if not self._free:
@@ -137,7 +137,7 @@ class FastPath:
             return
         is_usable = False
         try:
-            is_usable = caller.is_led_by(connection.leader) and self._exchange(connection, call)
+            is_usable = tracker.is_led_by(connection.leader) and self._exchange(connection, call)
         finally:
             if is_usable:
                 self._free.append(connection)
@@ -148,7 +148,7 @@ class FastPath:
 
     def _exchange(self, connection: FastConnection, call: PendingCall) -> bool:
         """Send a call and read its reply. Return whether the connection can be used for the next call."""
-        entry = self._caller.number(call)
+        entry = self._tracker.number(call)
         if entry is None or len(entry.command) > _MAX_BYTES:
             return True
         call.may_be_sent = not call.readonly
@@ -163,7 +163,7 @@ class FastPath:
             call.may_be_sent = False
             return False
         if reply.outcome is not REFUSED:  # The loop handles a refusal: it gets the same answer again.
-            self._caller.answered(call, reply)
+            self._tracker.answered(call, reply)
         return True
 
     def tick(self) -> None:
@@ -179,17 +179,17 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        has_tls = self._caller.participant.links.has_tls
+        has_tls = self._tracker.participant.links.has_tls
         return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:
-        leader = self._caller.leader_address()
+        leader = self._tracker.leader_address()
         if leader is not None and self._may_open():
             self._open_at_s, self._calls_without = math.inf, 0  # One attempt at a time.
             in_background(self._connect, *leader)
 
     def _connect(self, leader: Member, address: Address) -> None:
-        boot = self._caller.participant.boot
+        boot = self._tracker.participant.boot
         identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
         try:
             connection = FastConnection(identity, boot.secret, leader, address, boot.config)

@@ -1,6 +1,6 @@
 """The client's side of exactly-once execution: request numbers, leader tracking, retries and keepalives.
 
-This module does no I/O: ``caller`` and ``gateway`` give it events and send its messages. Requests to replicas are
+This module does no I/O: ``tracker`` and ``gateway`` give it events and send its messages. Requests to replicas are
 retried here and nowhere else.
 
 Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its

@@ -103,7 +103,7 @@ class Attachment:
         Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
         refs, but a gateway with a connected client stays.
         """
-        client, link = self.client, self.client.caller.gateway
+        client, link = self.client, self.client.tracker.gateway
         began_s = ask_at_s = time.monotonic()
         sleeper = calls.Sleeper()
         while (member := link.member) is None and not (client.is_on_loop or client.is_closed):
@@ -120,7 +120,7 @@ class Attachment:
                 self._start_gateway()
             sleeper.sleep(_POLL_S)
         if client.is_closed:  # It may have left the gateway before it knew of this call.
-            raise client.caller.closed_error(may_have_run=True)
+            raise client.tracker.closed_error(may_have_run=True)
         if member is None or member != self._gateway[0]:
             self._gateway = member, self._find_or_start_gateway()
         return self._gateway[1]
@@ -190,7 +190,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
         if known is not None and is_usable and plan.run_id == known.plan.run_id:
             return known  # The caller's ids are out of date.
         if known is not None and is_usable:
-            known.client.on_loop(known.client.caller.gone)
+            known.client.on_loop(known.client.tracker.gone)
         elif known is not None:
             known.client.close()
         made = _attachments[name] = Attachment(plan, worker_id, directory, node_id)
@@ -265,7 +265,7 @@ def detach(name: str) -> None:
     with _lock:
         known = _attachments.pop(name, None)
     if known is not None:
-        known.client.caller.is_gone = True
+        known.client.tracker.is_gone = True
         known.client.close()
 
 

@@ -81,7 +81,7 @@ class Lifeline:
     def of_creator(cls, object_id: int, client: Client) -> Lifeline:
         """Return the lifeline of an object that this process has just created."""
         lifeline = cls(object_id)
-        lifeline._finalizer = client.finalize(lifeline, partial(client.caller.unused.append, lifeline._handle_ref))
+        lifeline._finalizer = client.finalize(lifeline, partial(client.tracker.unused.append, lifeline._handle_ref))
         return lifeline
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -98,8 +98,8 @@ class Lifeline:
         if self._received_token is None or self._pid != os.getpid():
             return
         with self._lock:
-            if self._registration is None and (at_once or client.caller.session_id):
-                self._finalizer = client.finalize(self, partial(client.caller.unused.append, self._handle_ref))
+            if self._registration is None and (at_once or client.tracker.session_id):
+                self._finalizer = client.finalize(self, partial(client.tracker.unused.append, self._handle_ref))
                 self._registration = _keep(client, Keeping.KEEPS, (self._handle_ref,))
             elif self._registration is not None and isinstance(self._registration.ending, Reply):
                 self._received_token = None

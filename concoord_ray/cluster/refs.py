@@ -162,7 +162,7 @@ def _by_driver(
 
 
 def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    client, caller, own_refs = attachment.client, attachment.client.caller, attachment.own_refs
+    client, tracker, own_refs = attachment.client, attachment.client.tracker, attachment.own_refs
     gateway = attachment.gateway()
     ref: ray.ObjectRef[Any] = gateway.collect.remote()
     key = ref.task_id().hex()
@@ -179,11 +179,11 @@ def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[]
             client.cancel(call)
         else:
             call.is_taken = True
-        caller.gateway.resolved.append(key)
+        tracker.gateway.resolved.append(key)
         finished()
 
-    client.on_loop(caller.gateway.add, key, call, None if own_refs is None else partial(client.off_loop, post))
-    on_end(ref, resolved, partial(client.on_loop, caller.drop, call) if call.flags & _TAKES else None)
+    client.on_loop(tracker.gateway.add, key, call, None if own_refs is None else partial(client.off_loop, post))
+    on_end(ref, resolved, partial(client.on_loop, tracker.drop, call) if call.flags & _TAKES else None)
     return ref
 
 
@@ -196,7 +196,7 @@ def _begin_with_values(
     client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any]
 ) -> None:
     """Start a call when the refs among its arguments have resolved. If one fails, the call fails with its error."""
-    client.on_loop(client.caller.set_timer, call)
+    client.on_loop(client.tracker.set_timer, call)
     futures = [ref.future() for ref in arguments]
     done = itertools.count(1)
 
@@ -209,8 +209,8 @@ def _begin_with_values(
         else:
             command = call.command = msgspec.structs.replace(cast("Call", call.command), values=values)
             if IN_TASK in command.owner:  # The task may have ended while there was no session to report that to.
-                client.caller.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
-            client.on_loop(client.caller.begin, call)
+                client.tracker.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
+            client.on_loop(client.tracker.begin, call)
         futures.clear()
 
     for future in tuple(futures):

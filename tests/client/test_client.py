@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import Encoded, PendingCall, portable, unpack
 from concoord_ray.client.client import Client
+from concoord_ray.client.tracker import CallTracker
 from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import Role
@@ -26,13 +26,13 @@ ACQUIRE = Call(1, "acquire", "1", b"")
 
 
 class Answering:
-    """Replaces steps of ``Caller``: answers every call at once, and records cancelled ones."""
+    """Replaces steps of ``CallTracker``: answers every call at once, and records cancelled ones."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.answered: queue.Queue[PendingCall] = queue.Queue()
         self.cancelled: queue.Queue[PendingCall] = queue.Queue()
-        monkeypatch.setattr(Caller, "begin", lambda _, call: self.begin(call))
-        monkeypatch.setattr(Caller, "cancel", lambda _, call: self.cancelled.put(call))
+        monkeypatch.setattr(CallTracker, "begin", lambda _, call: self.begin(call))
+        monkeypatch.setattr(CallTracker, "cancel", lambda _, call: self.cancelled.put(call))
 
     def begin(self, call: PendingCall) -> None:
         call.end(Reply(7, 1, Outcome.PLAIN, encode_plain(True)))
@@ -148,18 +148,18 @@ def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering)
 def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may have checked just before that the client is open."""
     first, second = PendingCall(ListObjects(), True), PendingCall(ListObjects(), True)
-    abandon, is_last = client.caller.abandon, threading.Event()
+    abandon, is_last = client.tracker.abandon, threading.Event()
 
     def abandoned() -> None:
         abandon()
         if is_last.is_set():
-            client.on_loop(client.caller.begin, first)
+            client.on_loop(client.tracker.begin, first)
         is_last.set()
 
-    monkeypatch.setattr(client.caller, "abandon", abandoned)
+    monkeypatch.setattr(client.tracker, "abandon", abandoned)
     client.close()
     client._thread.join(PATIENCE_S)
-    client.on_loop(client.caller.begin, second)
+    client.on_loop(client.tracker.begin, second)
     for call in (first, second):
         assert call.wait(PATIENCE_S)
         with pytest.raises(SessionExpired):

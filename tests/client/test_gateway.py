@@ -20,7 +20,7 @@ from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_pl
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
-from tests.client.test_caller import Process, acquire
+from tests.client.test_tracker import Process, acquire
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.usefixtures("sent")
@@ -109,16 +109,16 @@ def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
 
 def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(sent: Sent) -> None:
     def posts_to_new_gateway() -> list[Post]:
-        process.caller.disconnected(GATEWAY)
-        process.caller.receive(GATEWAY, [Serving()])
+        process.tracker.disconnected(GATEWAY)
+        process.tracker.receive(GATEWAY, [Serving()])
         return [message for _, message in process.taken() if isinstance(message, Post)]
 
     process, call = Process(sent), PendingCall(acquire("1"), flags=MethodFlag.PARKS)
-    process.caller.gateway.add("a", call)
-    process.caller.begin(call)
+    process.tracker.gateway.add("a", call)
+    process.tracker.begin(call)
     process.answer(1, 5)
     assert posts_to_new_gateway() == posts_to_new_gateway() == [Post("a", FIVE)]
-    process.caller.gateway.resolved.append("a")
+    process.tracker.gateway.resolved.append("a")
     process.look()
     assert (GATEWAY, RefUpdate([], ["a"])) in process.taken()
     assert posts_to_new_gateway() == []
@@ -127,10 +127,10 @@ def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(
 def test_a_result_with_handles_is_sent_once_by_ray_and_never_over_the_connection(sent: Sent) -> None:
     """Over the connection it would lack its token, and might reach a new gateway first."""
     process, call, by_ray = Process(sent), PendingCall(acquire("1"), flags=MethodFlag.PARKS), Mock()
-    process.caller.gateway.add("a", call, by_ray)
+    process.tracker.gateway.add("a", call, by_ray)
     call.end(Reply(1, 1, Outcome.VALUE, b"handle_of"))
-    process.caller.disconnected(GATEWAY)
-    process.caller.receive(GATEWAY, [Serving()])
+    process.tracker.disconnected(GATEWAY)
+    process.tracker.receive(GATEWAY, [Serving()])
     assert not any(isinstance(message, Post) for _, message in process.taken())
     by_ray.assert_called_once()
 

@@ -110,7 +110,7 @@ def test_dropping_a_call_withdraws_it_only_while_it_waits(monkeypatch: pytest.Mo
         call = PendingCall(acquiring, flags=MethodFlag.PARKS)
         ensemble.client.begin(call)
         assert len(lock.inspect().waiting) == (not is_granted)
-        ensemble.client.on_loop(ensemble.client.caller.drop, call)
+        ensemble.client.on_loop(ensemble.client.tracker.drop, call)
         until(lambda: not lock.inspect().waiting)
         assert lock.locked()
         lock.release()

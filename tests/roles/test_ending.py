@@ -136,11 +136,11 @@ def test_a_failed_step_of_a_client_ends_its_pending_calls(sent: Sent) -> None:
         raise Bug("in a step")
 
     client = Client(boot(Role.CLIENT), NoDiscovery(), "a test")
-    caller: Any = client.caller
-    caller.connected(LEADER)
-    caller.receive(LEADER, [Leading()])
+    tracker: Any = client.tracker
+    tracker.connected(LEADER)
+    tracker.receive(LEADER, [Leading()])
     call = PendingCall(Cancel(1), readonly=False)
-    client._inbox.extend([(caller.begin, (call,)), (fail, (None,))])
+    client._inbox.extend([(tracker.begin, (call,)), (fail, (None,))])
     client._drain()
     with pytest.raises(OutcomeUnknown, match="internal error"):
         call.result()

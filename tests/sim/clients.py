@@ -1,4 +1,4 @@
-"""Client processes with the shipped ``Caller``. Around it they do what ``client``, ``handle`` and ``refs`` do on
+"""Client processes with the shipped ``CallTracker``. Around it they do what ``client``, ``handle`` and ``refs`` do on
 threads.
 
 Some results come through a gateway, as those of ``.remote()`` do. ``RemoteCalls`` stands for Ray: it runs the task
@@ -12,9 +12,9 @@ import itertools
 import random
 from collections.abc import Callable
 
-from concoord_ray.client.caller import Caller
 from concoord_ray.client.calls import AWAITS_LOSS, Encoded, EncodedError, PendingCall, portable
 from concoord_ray.client.session import Ending, Failed
+from concoord_ray.client.tracker import CallTracker
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.commands import Call, CloseSession, Command, MethodFlag, Outcome, encode_plain
@@ -38,7 +38,7 @@ class SimulatedCall(PendingCall):
         self.on_end = lambda _: wake()
 
 
-class WatchedCaller(Caller):
+class WatchedTracker(CallTracker):
     """A caller that checks its answers; its own failure ends the run."""
 
     def ended(self, ending: Ending) -> None:
@@ -75,7 +75,7 @@ class ClientProcess:
         self.process = process
         self.host = process.host
         self.config = config
-        self.caller: Caller | None = None
+        self.tracker: CallTracker | None = None
         self._discovery = discovery
         self._remote = remote
         self._refs = itertools.count()
@@ -85,44 +85,44 @@ class ClientProcess:
     @property
     def session_id(self) -> int | None:
         """The id of the client's session, None if it has none yet."""
-        session = None if self.caller is None else self.caller._session
+        session = None if self.tracker is None else self.tracker._session
         return None if session is None else session.id
 
     @property
     def unanswered(self) -> int:
         """The number of calls that have not ended."""
-        caller = self.caller
-        return 0 if caller is None else len(caller._sent) + len(caller._queued) + len(caller._refused)
+        tracker = self.tracker
+        return 0 if tracker is None else len(tracker._sent) + len(tracker._queued) + len(tracker._refused)
 
     def begin(self, call: SimulatedCall) -> None:
         """Make a call, with or without an ObjectRef."""
         if self._remote is not None and isinstance(call.command, Call) and self._rng.random() < 0.5:
             call.remote = self.process.spawn(self._call_remote(call, self._remote))
         else:
-            self._hand_over(lambda caller: caller.begin(call))
+            self._hand_over(lambda tracker: tracker.begin(call))
 
     def time_out(self, call: SimulatedCall) -> None:
         """End a call that has timed out."""
-        self._hand_over(lambda caller: caller.time_out(call))
+        self._hand_over(lambda tracker: tracker.time_out(call))
 
     def cancel(self, call: SimulatedCall) -> None:
         """Cancel a call whose result is not needed any more."""
         if call.remote is not None:
             self.process.call_soon(call.remote.cancel)
-        self._hand_over(lambda caller: caller.cancel(call))
+        self._hand_over(lambda tracker: tracker.cancel(call))
 
     def ask(self, command: Command, then: Callable[[Ending], None]) -> None:
         """Send another command, and call ``then`` with its outcome."""
-        self._hand_over(lambda caller: caller.begin(_call_then(command, then)))
+        self._hand_over(lambda tracker: tracker.begin(_call_then(command, then)))
 
     def close(self, closed: Callable[[], None]) -> None:
         """End the session, and retry until it has ended. The next call fails; the one after it opens a new session."""
 
-        def close(caller: Caller) -> None:
-            if caller._session is None or caller._session.id is None:
+        def close(tracker: CallTracker) -> None:
+            if tracker._session is None or tracker._session.id is None:
                 closed()
             else:
-                caller.begin(_call_then(CloseSession(), ended))
+                tracker.begin(_call_then(CloseSession(), ended))
 
         def ended(ending: Ending) -> None:
             if isinstance(ending, Failed):
@@ -133,35 +133,37 @@ class ClientProcess:
         self._hand_over(close)
 
     async def _begin(self) -> None:
-        self.caller = WatchedCaller(boot_of(self.process.member, self.config), self._discovery, "simulated", gateway=0)
-        await self.caller.start()
+        self.tracker = WatchedTracker(
+            boot_of(self.process.member, self.config), self._discovery, "simulated", gateway=0
+        )
+        await self.tracker.start()
 
-    def _hand_over(self, step: Callable[[Caller], None]) -> None:
+    def _hand_over(self, step: Callable[[CallTracker], None]) -> None:
         """Do as ``Client._hand_over``."""
 
-        def run(caller: Caller) -> None:
-            step(caller)
-            caller.perform()
+        def run(tracker: CallTracker) -> None:
+            step(tracker)
+            tracker.perform()
 
         def take() -> None:
-            if self.caller is not None:
-                self.caller.participant.fail_stop.step(run, self.caller)
+            if self.tracker is not None:
+                self.tracker.participant.fail_stop.step(run, self.tracker)
 
         self.process.call_soon(take)
 
     # Calls by ``.remote()``, after ``handle.Method.remote`` and ``refs``.
 
     async def _call_remote(self, call: SimulatedCall, remote: RemoteCalls) -> None:
-        caller, key = self.caller, f"{self.process.member.incarnation}/{next(self._refs)}"
-        assert caller is not None
-        caller.gateway.add(key, call)
-        self._hand_over(lambda caller: caller.begin(call))
+        tracker, key = self.tracker, f"{self.process.member.incarnation}/{next(self._refs)}"
+        assert tracker is not None
+        tracker.gateway.add(key, call)
+        self._hand_over(lambda tracker: tracker.begin(call))
         try:
             seen = await remote.call(self.process, key)
         finally:
-            caller.gateway.resolved.append(key)
+            tracker.gateway.resolved.append(key)
         if isinstance(seen, Failed):  # The gateway has given up on this process.
-            caller.cancel(call)
+            tracker.cancel(call)
             call.ending = seen
         else:
             assert call.ending is not None
@@ -177,10 +179,10 @@ class RemoteCalls:
         self._gateway: Life | None = None
         self._pending: dict[asyncio.Future[Result | Failed], tuple[Process, str]] = {}
 
-    async def call(self, caller: Process, key: str) -> Result | Failed:
+    async def call(self, tracker: Process, key: str) -> Result | Failed:
         """Run a call on the gateway, again after each restart until it is answered."""
-        future: asyncio.Future[Result | Failed] = caller.create_future()
-        self._pending[future] = caller, key
+        future: asyncio.Future[Result | Failed] = tracker.create_future()
+        self._pending[future] = tracker, key
         try:
             self._submit(future)
             return await future

@@ -46,13 +46,13 @@ class LocalEnsemble:
         about = boot(Role.CLIENT, **settings)
         self.executor = StateMachine(about.ensemble, about.config)
         self.client = Client(about, NoDiscovery(), "a test")
-        self._caller = self.client.caller
-        self._caller.participant.send = self._send  # type: ignore[method-assign]
+        self._tracker = self.client.tracker
+        self._tracker.participant.send = self._send  # type: ignore[method-assign]
         self._is_leading = True
         #: Another process's session, and the number of its commands.
         self._other, self._others = 0, 0
         self.client.start()
-        self._on_loop(self._caller.connected, LEADER)
+        self._on_loop(self._tracker.connected, LEADER)
         self.lead()
 
     def lead(self, *, leads: bool = True) -> None:
@@ -61,7 +61,7 @@ class LocalEnsemble:
 
         def change() -> None:
             self._is_leading = leads
-            self._caller.receive(LEADER, [Leading() if leads else NotLeader(None, has_quorum=False)])
+            self._tracker.receive(LEADER, [Leading() if leads else NotLeader(None, has_quorum=False)])
             is_changed.set()
 
         self._on_loop(change)
@@ -97,7 +97,7 @@ class LocalEnsemble:
 
     def expire(self) -> None:
         """Expire the client's session."""
-        session = self._caller._session
+        session = self._tracker._session
         assert session is not None
         assert session.id is not None
         expiry = ExpireSession(session.id, NO_SLOT_AFTER - 1)
@@ -109,7 +109,7 @@ class LocalEnsemble:
         done = threading.Event()
 
         def look() -> None:
-            self._caller.tick(time.monotonic())
+            self._tracker.tick(time.monotonic())
             done.set()
 
         self._on_loop(look)
@@ -144,7 +144,7 @@ class LocalEnsemble:
         return replies
 
     def _reply(self, message: WireMessage) -> None:
-        self.client._loop.call_soon(self._caller.receive, LEADER, [message])
+        self.client._loop.call_soon(self._tracker.receive, LEADER, [message])
 
 
 @contextlib.contextmanager

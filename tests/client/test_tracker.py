@@ -1,4 +1,4 @@
-"""``Caller``: how it reports ended tasks and a lost lease, and withdraws abandoned calls."""
+"""``CallTracker``: how it reports ended tasks and a lost lease, and withdraws abandoned calls."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.caller import IDLE_TICKS, Caller
 from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.tracker import IDLE_TICKS, CallTracker
 from concoord_ray.errors import (
     CallCancelled,
     CallTimeout,
@@ -49,17 +49,17 @@ class Process:
     def __init__(self, sent: Sent, **settings: Any) -> None:
         self.running: set[str] = set()
         self.sent = sent
-        self.caller = Caller(
+        self.tracker = CallTracker(
             boot(Role.CLIENT, **settings),
             NoDiscovery(),
             "a test",
             gateway=GATEWAY.index,
             is_task_running=self.running.__contains__,
         )
-        self.caller.connected(LEADER)
+        self.tracker.connected(LEADER)
         self.receive(Leading())
-        self.caller.open_session()
-        self.caller.perform()
+        self.tracker.open_session()
+        self.tracker.perform()
         self.open(SESSION)
 
     def open(self, session: int) -> None:
@@ -68,7 +68,7 @@ class Process:
         self.receive(Reply(0, opening.entry.seq, Outcome.PLAIN, encode_plain(session)))
 
     def receive(self, message: WireMessage) -> None:
-        self.caller.receive(LEADER, [message])
+        self.tracker.receive(LEADER, [message])
 
     def answer(self, seq: int, value: object = None, session: int = SESSION) -> None:
         self.receive(Reply(session, seq, Outcome.PLAIN, encode_plain(value)))
@@ -76,13 +76,13 @@ class Process:
     def begin(self, *, owner: str = "1", awaits_loss: bool = False) -> PendingCall:
         flags = MethodFlag.PARKS | MethodFlag.AWAITS_LOSS if awaits_loss else MethodFlag.PARKS
         call = PendingCall(acquire(owner), False, flags)
-        self.caller.begin(call)
-        self.caller.perform()
+        self.tracker.begin(call)
+        self.tracker.perform()
         return call
 
     def look(self, times: int = 1) -> None:
         for _ in range(times):
-            self.caller.tick(time.monotonic())
+            self.tracker.tick(time.monotonic())
 
     def taken(self) -> Sent:
         taken, self.sent[:] = list(self.sent), []
@@ -96,8 +96,8 @@ class Process:
     def acks(self) -> tuple[tuple[int, int], ...]:
         """Return the acknowledgements that it would send next."""
         call = PendingCall(CloseSession(), readonly=False)
-        self.caller.begin(call)
-        self.caller.perform()
+        self.tracker.begin(call)
+        self.tracker.perform()
         assert call.entry is not None
         self.sent[:] = [each for each in self.sent if getattr(each[1], "entry", None) != call.entry]
         return call.entry.acks
@@ -117,7 +117,7 @@ def process(sent: Sent) -> Process:
 
 def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Process) -> None:
     process.running.add("t")
-    process.caller.tasks["t"] = 0
+    process.tracker.tasks["t"] = 0
     process.look(10)
     process.running.clear()
     process.look(IDLE_TICKS - 1)
@@ -136,19 +136,19 @@ def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Proce
 def test_the_end_of_a_task_does_not_end_another(process: Process) -> None:
     process.running.add("second")
     for task in ("first", "second"):
-        process.caller.tasks[task] = 0
+        process.tracker.tasks[task] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("first"))]
 
 
 def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    process.caller.tasks["t"] = 0
+    process.tracker.tasks["t"] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("t"))]
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.caller.participant.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.tracker.participant.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
-    process.caller.tick(late_s)
+    process.tracker.tick(late_s)
     process.receive(Leading())
     assert process.commands() == [(1, EndTask("t"))]
 
@@ -158,10 +158,10 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
 
 def test_an_expired_lease_ends_the_calls_that_await_its_loss(process: Process) -> None:
     lost, acquiring = process.begin(awaits_loss=True), process.begin()
-    ttl_s = process.caller.participant.boot.config.session_ttl_s
-    process.caller.tick(time.monotonic() + ttl_s - 1)
+    ttl_s = process.tracker.participant.boot.config.session_ttl_s
+    process.tracker.tick(time.monotonic() + ttl_s - 1)
     assert lost.ending is None
-    process.caller.tick(time.monotonic() + ttl_s + 1)
+    process.tracker.tick(time.monotonic() + ttl_s + 1)
     assert lost.result() is True
     assert acquiring.ending is None
 
@@ -182,7 +182,7 @@ def test_calls_move_in_order_from_an_idle_session_that_expired_to_a_new_one(proc
 
 
 def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Process) -> None:
-    process.caller.cancel(process.begin())
+    process.tracker.cancel(process.begin())
     process.receive(expired(2, was_idle=False))
     with pytest.raises(SessionExpired, match="not sent"):
         process.begin().result()
@@ -196,17 +196,17 @@ def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Proc
 def test_each_connected_gateway_is_asked_to_watch_this_process(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process.caller.participant.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
+    monkeypatch.setattr(process.tracker.participant.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
 
     def told() -> list[tuple[int, int]]:
         watches = [message for to, message in process.taken() if to == GATEWAY]
         assert all(isinstance(each, WatchProcess) for each in watches)
         return [(each.session, each.pid) for each in watches if isinstance(each, WatchProcess)]
 
-    process.caller.receive(GATEWAY, [Serving()])
+    process.tracker.receive(GATEWAY, [Serving()])
     assert told() == [(SESSION, os.getpid())]
-    process.caller.disconnected(GATEWAY)
-    process.caller.receive(GATEWAY, [Serving()])
+    process.tracker.disconnected(GATEWAY)
+    process.tracker.receive(GATEWAY, [Serving()])
     assert told() == [(SESSION, os.getpid())]
 
 
@@ -216,8 +216,8 @@ def test_each_connected_gateway_is_asked_to_watch_this_process(
 def test_a_grant_after_a_cancel_is_acknowledged_once_it_is_released(process: Process) -> None:
     call = process.begin()
     assert process.commands() == [(1, acquire("1"))]
-    process.caller.cancel(call)
-    process.caller.perform()
+    process.tracker.cancel(call)
+    process.tracker.perform()
     assert process.commands() == [(2, Cancel(1))]
     process.answer(1, True)
     assert process.acks() == ()
@@ -239,15 +239,15 @@ def test_a_grant_that_its_cancelled_caller_did_not_take_is_released(process: Pro
     """The reply has arrived, but the caller's event loop or thread has not seen it."""
     call = process.begin()
     process.answer(1, True)
-    process.caller.cancel(call)
-    process.caller.perform()
+    process.tracker.cancel(call)
+    process.tracker.perform()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1))]
     process.look()
     assert process.acks() == ()
     process.answer(2, 1)
     assert process.acks() == ((1, 2),)
-    process.caller.cancel(call)
-    process.caller.perform()
+    process.tracker.cancel(call)
+    process.tracker.perform()
     assert process.commands() == []
 
 
@@ -256,17 +256,17 @@ def test_replies_that_grant_nothing_are_acknowledged_at_once(process: Process) -
     process.receive(Reply(SESSION, 1, Outcome.REFUSED, encode_message(Refusal("NoSuchObject", "it was deleted"))))
     assert process.acks() == ((1, 1),)
     plain = PendingCall(acquire("1"), readonly=False)
-    process.caller.begin(plain)
+    process.tracker.begin(plain)
     process.answer(3, 1)
-    process.caller.cancel(plain)
+    process.tracker.cancel(plain)
     assert process.acks() == ((3, 3),)
 
 
 def test_a_grant_that_a_withdrawal_finds_goes_to_the_waiting_caller(process: Process) -> None:
     """The first leader's reply is lost. The next one accepts the withdrawal, but is too busy for the call."""
     call = process.begin()
-    process.caller.time_out(call)
-    process.caller.perform()
+    process.tracker.time_out(call)
+    process.tracker.perform()
     process.receive(Busy(SESSION, 1))
     process.answer(2, 2)
     assert process.acks() == ((2, 2),)
@@ -283,9 +283,9 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 ) -> None:
     call = process.begin()
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.caller.participant.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.tracker.participant.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
-    process.caller.tick(late_s)
+    process.tracker.tick(late_s)
     with pytest.raises(OutcomeUnknown):
         call.result()
     process.taken()
@@ -295,14 +295,14 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 
 def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Process) -> None:
     """Nobody would take a grant any more."""
-    grace_s = process.caller.participant.boot.config.cancel_timeout_s
+    grace_s = process.tracker.participant.boot.config.cancel_timeout_s
     call = process.begin()
-    process.caller.time_out(call)
-    process.caller.perform()
+    process.tracker.time_out(call)
+    process.tracker.perform()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1, timed_out=True))]
-    process.caller.tick(time.monotonic() + grace_s - 1)
+    process.tracker.tick(time.monotonic() + grace_s - 1)
     assert call.ending is None
-    process.caller.tick(time.monotonic() + grace_s)
+    process.tracker.tick(time.monotonic() + grace_s)
     with pytest.raises(OutcomeUnknown, match="may yet be"):
         call.result()
     assert process.commands() == [(3, Cancel(1))]
@@ -318,23 +318,23 @@ def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Pr
 
 def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Process) -> None:
     call = process.begin()
-    process.caller.time_out(call)
+    process.tracker.time_out(call)
     refusal = encode_message(Refusal("CallTimeout", "withdrawn"))
     process.receive(Reply(SESSION, 1, Outcome.REFUSED, refusal))
     process.answer(2, 0)
     with pytest.raises(CallTimeout, match="withdrawn"):
         call.result()
     process.taken()
-    process.caller.tick(time.monotonic() + process.caller.participant.boot.config.cancel_timeout_s + 1)
+    process.tracker.tick(time.monotonic() + process.tracker.participant.boot.config.cancel_timeout_s + 1)
     assert [command for _, command in process.commands() if isinstance(command, Cancel)] == []
 
 
 def test_a_timed_out_call_that_no_leader_took_ends_at_once(process: Process) -> None:
-    assert process.caller._session is not None
-    process.caller._session.acknowledge(9, time.monotonic())
+    assert process.tracker._session is not None
+    process.tracker._session.acknowledge(9, time.monotonic())
     process.receive(NotLeader(None, False))
     call = process.begin()
-    process.caller.time_out(call)
+    process.tracker.time_out(call)
     with pytest.raises(CallTimeout, match="majority of its acceptors"):
         call.result()
     process.taken()
@@ -345,11 +345,11 @@ def test_a_timed_out_call_that_no_leader_took_ends_at_once(process: Process) -> 
 
 
 def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
-    caller = Caller(boot(Role.CLIENT), NoDiscovery(), "a test")
+    tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
     call = PendingCall(acquire("1"), readonly=False)
-    caller.begin(call)
-    caller.perform()
-    caller.tick(time.monotonic() + 2 * caller.participant.boot.config.quorum_timeout_s)
+    tracker.begin(call)
+    tracker.perform()
+    tracker.tick(time.monotonic() + 2 * tracker.participant.boot.config.quorum_timeout_s)
     with pytest.raises(QuorumLost, match=r"heard of no replica.* registry 0, .* does not answer") as raised:
         call.result()
     assert "concoord.recover" not in str(raised.value)
@@ -357,31 +357,31 @@ def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
 
 
 def test_a_refused_session_fails_pending_calls_and_is_opened_again(sent: Sent) -> None:
-    caller = Caller(boot(Role.CLIENT), NoDiscovery(), "a test")
-    caller.connected(LEADER)
-    caller.receive(LEADER, [Leading()])
+    tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
+    tracker.connected(LEADER)
+    tracker.receive(LEADER, [Leading()])
     call = PendingCall(acquire("1"), readonly=False)
-    caller.begin(call)
-    caller.perform()
+    tracker.begin(call)
+    tracker.perform()
     ((_, opening),) = sent
     assert isinstance(opening, Request)
     refusal = encode_message(Refusal("Overloaded", "max_sessions is 1"))
-    caller.receive(LEADER, [Reply(0, opening.entry.seq, Outcome.REFUSED, refusal)])
+    tracker.receive(LEADER, [Reply(0, opening.entry.seq, Outcome.REFUSED, refusal)])
     with pytest.raises(Overloaded, match="max_sessions"):
         call.result()
     sent.clear()
-    caller.begin(PendingCall(acquire("1"), readonly=False))
-    caller.perform()
+    tracker.begin(PendingCall(acquire("1"), readonly=False))
+    tracker.perform()
     ((_, again),) = sent
     assert isinstance(again, Request)
     assert again.entry.seq != opening.entry.seq
 
 
 def test_a_call_that_is_cancelled_before_there_is_a_session_is_never_sent(sent: Sent) -> None:
-    caller = Caller(boot(Role.CLIENT), NoDiscovery(), "a test")
+    tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
     call = PendingCall(acquire("1"), readonly=False)
-    caller.begin(call)
-    caller.cancel(call)
+    tracker.begin(call)
+    tracker.cancel(call)
     with pytest.raises(CallCancelled, match="before it was sent"):
         call.result()
     assert sent == []
@@ -396,7 +396,7 @@ def test_a_call_that_cannot_be_encoded_fails_alone(process: Process, name: Any, 
     assert first.result() is True
     process.look()  # And acknowledges it with the next call.
     call = PendingCall(Lookup(name), readonly)
-    process.caller.begin(call)
+    process.tracker.begin(call)
     with pytest.raises(ConfigurationError, match="cannot be encoded"):
         call.result()
     following = process.begin()
@@ -406,14 +406,14 @@ def test_a_call_that_cannot_be_encoded_fails_alone(process: Process, name: Any, 
 
 
 def test_a_call_that_cannot_be_encoded_fails_once_the_session_is_open(sent: Sent) -> None:
-    caller = Caller(boot(Role.CLIENT), NoDiscovery(), "a test")
+    tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
     call, following = PendingCall(Lookup("\ud800"), readonly=False), PendingCall(acquire("1"), readonly=False)
-    caller.begin(call)
-    caller.begin(following)
-    caller.connected(LEADER)
-    caller.receive(LEADER, [Leading()])
+    tracker.begin(call)
+    tracker.begin(following)
+    tracker.connected(LEADER)
+    tracker.receive(LEADER, [Leading()])
     opening = next(message for _, message in sent if isinstance(message, Request))
-    caller.receive(LEADER, [Reply(0, opening.entry.seq, Outcome.PLAIN, encode_plain(SESSION))])
+    tracker.receive(LEADER, [Reply(0, opening.entry.seq, Outcome.PLAIN, encode_plain(SESSION))])
     with pytest.raises(ConfigurationError, match="cannot be encoded"):
         call.result()
     assert following.entry is not None
@@ -425,9 +425,9 @@ def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, 
     process = Process(sent)
     first = process.begin()
     if is_leaderless:
-        process.caller.disconnected(LEADER)
+        process.tracker.disconnected(LEADER)
     second = process.begin()
-    process.caller.abandon()
+    process.tracker.abandon()
     with pytest.raises(OutcomeUnknown):
         first.result()
     with pytest.raises(SessionExpired if is_leaderless else OutcomeUnknown):
@@ -437,8 +437,8 @@ def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, 
 def test_closing_a_client_fails_reads_with_session_expired(sent: Sent) -> None:
     process = Process(sent)
     call = PendingCall(acquire("1"), readonly=True)
-    process.caller.begin(call)
-    process.caller.perform()
-    process.caller.abandon()
+    process.tracker.begin(call)
+    process.tracker.perform()
+    process.tracker.abandon()
     with pytest.raises(SessionExpired):
         call.result()

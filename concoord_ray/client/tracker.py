@@ -1,4 +1,4 @@
-"""``Caller`` moves each call through its states, and manages the session that all calls of this process use.
+"""``CallTracker`` moves each call through its states, and manages the session that all calls of this process use.
 
 ARCHITECTURE.md draws the states. Invariants:
 
@@ -101,7 +101,7 @@ _UNCONFIRMED = (
 )
 
 
-class Caller(LeaderClient):
+class CallTracker(LeaderClient):
     """The session of this process in one ensemble, and its unfinished calls."""
 
     def __init__(
