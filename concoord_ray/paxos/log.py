@@ -235,6 +235,8 @@ class Truncation:
         self.durable_slot = 0
         #: The slot that the executor cannot pass. After a rollback it may be below ``applied_slot``.
         self.stopped_slot = NEVER
+        #: Whether this replica's state is known to be wrong.
+        self.is_wrong = False
         #: Whether to drop slots as soon as that is safe, so that hardly any is ever replayed.
         self.is_eager = False
         self._index = index
@@ -257,7 +259,7 @@ class Truncation:
 
     def own_progress(self, epoch: int) -> Progress:
         """Return this replica's own progress report."""
-        return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot)
+        return Progress(epoch, min(self.applied_slot, self.stopped_slot), self.durable_slot, self.is_wrong)
 
     def progressed(self, replica: Member, progress: Progress, now_s: float) -> None:
         """Record another replica's progress report."""

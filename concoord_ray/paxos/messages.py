@@ -273,6 +273,8 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
     epoch: int
     applied_slot: int
     durable_slot: int
+    #: Whether the replica's state is known to be wrong. It can then neither lead nor give others a snapshot.
+    is_wrong: bool = False
 
 
 class Behind(_Message, frozen=True, array_like=True, tag=12):

@@ -65,7 +65,8 @@ Faults of user code:
   nothing: the replica rolls back to the start of that slot, and waits.
 - R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
   applies from there on every replica. A leader proposes no verdict while it knows of a replica that has executed that
-  slot without a fault. It executes nothing before it has learned the verdicts of earlier leaders.
+  slot without a fault, unless that replica's state is wrong. It executes nothing before it has learned the verdicts of
+  earlier leaders.
 - R22. A verdict says which of the skipped calls may have been answered. If the log shows that a leader has executed
   them, they are stored, and run when the object is resumed. Otherwise the error names the slots in doubt.
 - R23. A replica that has executed what a verdict skips rolls back; if it cannot, it restores another replica's

@@ -474,6 +474,7 @@ class StateKeeping:
     def tick(self, now_s: float) -> None:
         """Request missing chunks, and drop a snapshot that nobody pulls."""
         replica = self._replica
+        replica.truncation.is_wrong = self.is_wrong
         self._source.tick(now_s)
         self._trial_is_due = self.trials.is_due(replica, now_s)
         self.verdicts.tick(now_s)

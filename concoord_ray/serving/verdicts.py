@@ -47,12 +47,17 @@ class Verdicts:
             self._reported.append(fault)
 
     def is_survived(self) -> bool:
-        """Return whether another replica has executed the slot at which this replica's executor has a fault."""
+        """Return whether another replica has executed the slot at which this replica's executor has a fault.
+
+        A replica whose state is wrong does not count. It waits for a snapshot of this one, and so cannot take over.
+        """
         replica, fault = self._replica, self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
             return False
-        progress = replica.truncation.progress.items()
-        return any(each.applied_slot > fault.slot and peer.index in replica.view.replicas for peer, each in progress)
+        return any(
+            each.applied_slot > fault.slot and not each.is_wrong and peer.index in replica.view.replicas
+            for peer, each in replica.truncation.progress.items()
+        )
 
     def tick(self, now_s: float) -> None:
         """Check for a change of leadership. A new leader proposes its verdict again, in case that was lost."""

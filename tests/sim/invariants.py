@@ -390,6 +390,8 @@ class ExactlyOnce:
     def __init__(self) -> None:
         self.executed: dict[CallKey, int] = {}
         self.replies: dict[CallKey, list[bytes]] = {}
+        #: The ``CloseSession`` commands, whose repetitions are rightly told SessionExpired.
+        self.closings: set[CallKey] = set()
 
     def check_executed(self, by: Member, key: CallKey, slot: int, before: set[CallKey]) -> None:
         """``before`` are the calls that this executor has executed; a rollback begins another one."""
@@ -404,7 +406,7 @@ class ExactlyOnce:
         """``SessionExpired`` says that a retry is safe, so a call that was executed and answered must never get it."""
         key = reply.session, reply.seq
         is_answered = reply.outcome is Outcome.REFUSED and key in self.executed and key in self.replies
-        if is_answered and decode_refusal(reply.payload).error == "SessionExpired":
+        if is_answered and key not in self.closings and decode_refusal(reply.payload).error == "SessionExpired":
             raise Broken(self, f"{by} said that call {key} was not executed, but it was, in slot {self.executed[key]}")
 
     def replied(self, by: Member, reply: Reply) -> None:

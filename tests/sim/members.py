@@ -32,7 +32,7 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.commands import CloseSession, Command, Entry, Verdict, encode_message
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
@@ -317,6 +317,8 @@ class WatchedMachine(StateMachine):
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
         if self.is_watched:
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
+            if type(command) is CloseSession:
+                self._watch.once.closings.add((session.id, entry.seq))
             self._watch.counts["commands"] += self._me.index == 0
         super()._execute(session, entry, command)
 

@@ -25,6 +25,11 @@ def test_a_seed_that_once_failed_passes(seed: int) -> None:
     assert run(seed, Kind.FULL).failure == ""
 
 
+def test_a_leader_does_not_wait_for_a_survivor_whose_state_is_wrong() -> None:
+    """Two replicas stop at a fault. The third has passed it, but waits for their snapshot and may not lead."""
+    assert run(11, Kind.FLAKY).failure == ""
+
+
 def test_a_retry_in_an_ended_session_fails_with_outcome_unknown() -> None:
     log = Log()
     client, other = log.open(), log.open()
