@@ -1,0 +1,72 @@
+"""A segment is a run of decided slots as bytes. The decided log is stored as segments, on disks and in archives alike.
+
+A segment is a prefix, a body in MessagePack, and a checksum of both. So segments can be appended to one file, and a
+reader finds where a crash has cut that file off.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from hashlib import blake2b
+
+import msgspec
+
+from concoord_ray.errors import StorageCorrupt, StorageError
+
+SEGMENT_FORMAT = 1
+_MAGIC = b"CCLG"
+#: Magic, format, and length of the body in bytes.
+_PREFIX = struct.Struct(">4sHQ")
+_CHECKSUM_BYTES = 16
+
+
+class Segment(msgspec.Struct, frozen=True, array_like=True):
+    """The values that one ensemble has decided for consecutive slots."""
+
+    ensemble: str
+    first_slot: int
+    values: tuple[bytes, ...]
+
+    @property
+    def next_slot(self) -> int:
+        """The first slot after this segment."""
+        return self.first_slot + len(self.values)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Segment).decode
+
+
+def encode_segment(segment: Segment) -> bytes:
+    """Return a segment as bytes."""
+    body = _encode(segment)
+    checked = _PREFIX.pack(_MAGIC, SEGMENT_FORMAT, len(body)) + body
+    return checked + _checksum(checked)
+
+
+def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
+    """Yield the segments that were appended to form ``data``. ``origin`` is the file or URL that errors name.
+
+    Raises StorageCorrupt at the first segment that is damaged or incomplete, after yielding those before it.
+    Raises StorageError if a segment is intact, but of a format that this release does not read.
+    """
+    view, begin = memoryview(data), 0
+    while begin < len(view):
+        body = begin + _PREFIX.size
+        if body > len(view):
+            raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete.")
+        magic, version, body_bytes = _PREFIX.unpack_from(view, begin)
+        end = body + body_bytes
+        if magic != _MAGIC or view[end : end + _CHECKSUM_BYTES] != _checksum(view[begin:end]):
+            raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete or does not match its checksum.")
+        if version != SEGMENT_FORMAT:
+            raise StorageError(
+                f"{origin} is of format {version}, not {SEGMENT_FORMAT}: read it with the version that wrote it."
+            )
+        yield _decode(view[body:end])
+        begin = end + _CHECKSUM_BYTES
+
+
+def _checksum(data: bytes | memoryview) -> bytes:
+    return blake2b(data, digest_size=_CHECKSUM_BYTES).digest()
