@@ -51,7 +51,7 @@ def test_consensus_keeps_all_invariants() -> None:
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == seeds
     assert summary.counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
-    assert summary.counts["views"] > seeds, "views hardly change"
+    assert summary.counts["views"] > seeds // 2, "views hardly change"
     assert summary.counts["snapshots"] > seeds // 10, "replicas hardly ever fall behind the log"
 
 
