@@ -37,14 +37,15 @@ from concoord_ray.cluster.members import (
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_replaced, next_generation
+from concoord_ray.cluster.restoring import unloaded
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import checked_target, machine_faults, make_directory, read_file, write_file
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import (
     ListObjects,
 )
+from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotHeader
 from concoord_ray.protocol.snapshots import header as snapshot_header
 
@@ -119,8 +120,8 @@ def recover(
     old = records.find_plan(name)
     last = _last_state(old, name, source, until_s)
     head = snapshot_header(last.data)
-    state = StateMachine(head.ensemble)
-    state.restore(last.data, load=False)  # Proves, before anything is stopped, that the snapshot can be read.
+    seed = SavedState.of(last.data)
+    state = unloaded(seed)  # Proves, before anything is stopped, that the snapshot can be read.
     config = old.config if old is not None and not settings else config_of(**with_environment(settings))
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
@@ -131,7 +132,6 @@ def recover(
     if rescued is None and old is not None and source is None:
         rescued = _rescue(old, last.data)
     plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
-    seed = state.moved_to(plan.ensemble)
     detach(name)
     try:
         # The old plan names the rescue file too, for anyone who finds the old ensemble half stopped.
@@ -151,7 +151,7 @@ def recover(
     return Ensemble(plan)
 
 
-def _take_over(plan: Plan, old: Plan | None, seed: bytes, until_s: float) -> None:
+def _take_over(plan: Plan, old: Plan | None, seed: SavedState, until_s: float) -> None:
     """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from the snapshot ``seed``."""
     if old is not None:
         destroy(old, plan)

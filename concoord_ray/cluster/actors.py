@@ -33,7 +33,7 @@ from concoord_ray.cluster import records
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageError
+from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
@@ -53,6 +53,7 @@ from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
+    from concoord_ray.protocol.saved import SavedState
     from concoord_ray.roles.acceptor import AcceptorRole
     from concoord_ray.roles.registry import RegistryRole
     from concoord_ray.roles.replica import ReplicaRole
@@ -481,6 +482,27 @@ async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
 
 class ReplicaActor(RoleActor):
     """The Ray actor around a replica."""
+
+    async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]
+        #: For each replay in progress, the number of slots that it has executed.
+        self._replays: dict[str, int] = {}
+        await super().__init__(boot, revive)
+
+    async def replay(self, key: str, saved: SavedState, timeout_s: float) -> bytes:
+        """Return the snapshot that saved state leads to. It is replayed on another thread, apart from the replica."""
+        from concoord_ray.roles.replay import replay  # noqa: PLC0415
+
+        work = replay(self._boot, saved, functools.partial(self._replays.__setitem__, key))
+        try:
+            return await asyncio.to_thread(asyncio.run, asyncio.wait_for(work, timeout_s))
+        except asyncio.TimeoutError:
+            raise CallTimeout("The saved log was not replayed in time. Try again with a larger timeout_s.") from None
+        finally:
+            self._replays.pop(key, None)
+
+    async def replayed_slots(self, key: str) -> int:
+        """Return how many slots the ``replay`` with this key has executed."""
+        return self._replays.get(key, 0)
 
     async def snapshot(self, applied_slot: int) -> bytes:
         """Return a snapshot that has the effects of every slot below ``applied_slot``."""

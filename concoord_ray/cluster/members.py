@@ -23,6 +23,7 @@ from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.placement import Layout, Observed, PendingResize
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.records import Phase, Plan
+from concoord_ray.cluster.restoring import OnProgress, Restored, restored, unobserved
 from concoord_ray.config import MAX_MEMBERS, Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.net.handshake import Address
@@ -30,7 +31,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Lookup, Quarantine
-from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.directory import MemberReport, gateway_index
 
 logger = logging.getLogger(__name__)
@@ -80,13 +81,15 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     return layout
 
 
-def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
+def build(
+    plan: Plan, until_s: float, saved: SavedState | None = None, progress: OnProgress = unobserved
+) -> Restored | None:
     """Start the missing actors, decide the first view, and mark the ensemble as running.
 
     If a node has a member's data, the member starts with those data.
 
-    With a ``seed``, a snapshot, the log begins where the snapshot ends. Only the process that has the seed builds a
-    recovered ensemble; others wait for the view, since without the state they would begin an empty ensemble.
+    With ``saved`` state, the log begins where that ends, and the result says where this is. Only the process that has
+    the state builds a recovered ensemble; others wait for the view, since they would begin an empty ensemble.
 
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
     started here are then removed, unless the run is still active, so that another process can finish the start.
@@ -94,11 +97,12 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
     run = records.find_run(plan)
     if run is None or run.phase is Phase.ENDING:
         raise _stopped(plan)
+    state = None
     try:
-        if plan.generation and not seed and run.view is None:
+        if plan.generation and saved is None and run.view is None:
             _await_recovery(plan, until_s)
         else:
-            _build(plan, until_s, seed)
+            state = _build(plan, until_s, saved, progress)
         environment.reconciler_of(plan, until_s)
     except BaseException:
         if not records.is_active(plan):  # The process that stopped the run may have missed our newest actors.
@@ -107,6 +111,7 @@ def build(plan: Plan, until_s: float, seed: bytes = b"") -> None:
     if not records.mark_running(plan):
         destroy(plan)
         raise _stopped(plan)
+    return state
 
 
 def _stopped(plan: Plan) -> ConfigurationError:
@@ -116,23 +121,25 @@ def _stopped(plan: Plan) -> ConfigurationError:
     )
 
 
-def _build(plan: Plan, until_s: float, seed: bytes) -> None:
+def _build(plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress) -> Restored | None:
     environment.learn_about_autoscaler(plan, until_s)
     reports = _first_reports(plan, until_s)
     size, members = records.find_layout(plan).size, actors.members_of(plan)
+    state = None if saved is None else restored(plan, saved, until_s, progress)
     view = records.find_view(plan)
-    first_slot = snapshot_header(seed).next_slot if seed else 0
+    first_slot = 0 if state is None else state.next_slot
     if view is None:
-        if seed:
-            actors.seed(plan, size, seed, max(1.0, until_s - time.monotonic()))
+        if state is not None:
+            actors.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
         view = records.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
         actors.announce_view(plan, members)
-    if seed and view.first_slot != first_slot:
+    if state is not None and view.first_slot != first_slot:
         raise ConfigurationError(
             f"The ensemble {plan.name!r} was started by another process, at slot {view.first_slot}, not {first_slot}. "
             f"Find that process, and call concoord.recover({plan.name!r}) again."
         )
+    return state
 
 
 def _await_recovery(plan: Plan, until_s: float) -> None:

@@ -1,0 +1,106 @@
+"""Turn saved state into the snapshot from which a run starts.
+
+The log is replayed beside one of the run's replicas (``roles.replay``), because that has the members' libraries and
+room for the state. This process then only rewrites the snapshot's core, and loads no user code.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, NamedTuple
+
+import ray
+
+from concoord_ray.cluster import actors
+from concoord_ray.cluster.records import Plan
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.saved import SavedState
+
+if TYPE_CHECKING:
+    from concoord_ray.machine.state_machine import StateMachine
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.2
+
+#: A function that is told of the progress of slow work: what is being done, how much of it is done, and of how much.
+OnProgress = Callable[[str, int, int], None]
+
+
+def unobserved(_what: str, _done: int, _total: int) -> None:
+    """Ignore progress."""
+
+
+class Restored(NamedTuple):
+    """A state with nothing to replay."""
+
+    #: A snapshot of the ensemble that is to start, without view and size.
+    seed: bytes
+    #: The first slot that the state does not have.
+    next_slot: int
+    #: The wall time of its last slot, 0 if it has none.
+    wall_ns: int
+
+    @property
+    def end(self) -> str:
+        """Where the state ends, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
+        return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
+
+
+def time_text(wall_ns: int) -> str:
+    """Return a wall time as ISO 8601, in UTC."""
+    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+
+
+def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> Restored:
+    """Return saved state as the first state of the run ``plan``, whose members have started and have no view yet.
+
+    Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replayed``.
+    """
+    index = min(index for role, index in actors.members_of(plan) if role is Role.REPLICA) if saved.values else 0
+    machine = unloaded(SavedState.of(replayed(plan, index, saved, until_s, progress)) if saved.values else saved)
+    for each in machine.quarantined:
+        logger.warning("in the restored state of %r, %s", plan.name, each)
+    return Restored(machine.moved_to(plan.ensemble), machine.next_slot, machine.state.wall_ns)
+
+
+def unloaded(saved: SavedState) -> StateMachine:
+    """Return the state in the snapshot of ``saved``, with all objects still pickled. Raises SnapshotUnusable."""
+    from concoord_ray.machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
+
+    machine = StateMachine(saved.ensemble)
+    if saved.snapshot:
+        machine.restore(saved.snapshot, load=False)
+    return machine
+
+
+def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> bytes:
+    """Have the replica at ``index`` replay saved state beside its own, and return the resulting snapshot.
+
+    Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
+    """
+    actor, total = actors.find_actor(plan.actor_name(Role.REPLICA, index)), len(saved.values)
+    text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
+    if actor is None:
+        raise ConfigurationError(f"{text}: it is gone. Try again.")
+    key = secrets.token_hex(8)
+    result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
+    try:
+        while not actors.wait([result], _LOOK_AGAIN_S):
+            if time.monotonic() > until_s:
+                raise CallTimeout(f"{text} in time. Try again with a larger timeout_s.")
+            for count in actors.wait([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
+                progress("Replaying the log", ray.get(count), total)
+        snapshot: bytes = ray.get(result)
+    except ray.exceptions.RayError as error:
+        cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+        if isinstance(cause, ConcoordError):
+            raise cause from None
+        raise ConfigurationError(f"{text}: {cause}") from error
+    progress("Replaying the log", total, total)
+    return snapshot

@@ -1,0 +1,84 @@
+"""Saved state is a snapshot and the decided log after it, whether it comes from a disk, a backup or an archive.
+
+``cluster.restoring`` turns saved state into a snapshot with nothing to replay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import StorageCorrupt
+from concoord_ray.protocol.commands import Batch, Verdict, decode_outline, encode_message
+from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.snapshots import header
+
+
+class SavedState(msgspec.Struct, frozen=True):
+    """The state of one ensemble as a snapshot and the values of the slots that follow it."""
+
+    ensemble: str
+    #: Empty if the values begin at slot 0.
+    snapshot: bytes = b""
+    values: tuple[bytes, ...] = ()
+    #: The settings with which the slots were executed, if they are known. Their limits decide which calls are refused.
+    config: Config | None = None
+
+    def __repr__(self) -> str:
+        return f"<saved state of {self.ensemble}: slots {self.first_slot} to {self.next_slot}>"
+
+    @classmethod
+    def of(cls, snapshot: bytes) -> SavedState:
+        """Return the state of a snapshot alone. Raises SnapshotUnusable."""
+        return cls(header(snapshot).ensemble, snapshot)
+
+    @property
+    def first_slot(self) -> int:
+        """The slot of the first value."""
+        return header(self.snapshot).next_slot if self.snapshot else 0
+
+    @property
+    def next_slot(self) -> int:
+        """The first slot that this state does not have."""
+        return self.first_slot + len(self.values)
+
+    def extended(self, segments: Iterable[Segment], origin: str) -> SavedState:
+        """Return this state with the slots of ``segments``, which may overlap it and one another.
+
+        Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
+        """
+        values, first_slot = list(self.values), self.first_slot
+        for segment in segments:
+            next_slot = first_slot + len(values)
+            if segment.ensemble != self.ensemble:
+                raise StorageCorrupt(f"{origin} has a log of the ensemble {segment.ensemble}, not of {self.ensemble}.")
+            if segment.first_slot > next_slot:
+                raise StorageCorrupt(f"{origin}: the slots {next_slot} to {segment.first_slot - 1} are missing.")
+            values += segment.values[next_slot - segment.first_slot :]
+        return replace(self, values=tuple(values))
+
+    def until(self, wall_ns: int) -> SavedState:
+        """Return this state without the slots that were proposed after a wall time. The snapshot stays as it is.
+
+        The verdicts of the dropped slots on earlier slots are kept in one more slot, because the calls that they blame
+        never took effect (Rule R21).
+        """
+        batches = list(map(decode_outline, self.values))
+        count = next((index for index, batch in enumerate(batches) if batch.wall_ns > wall_ns), len(batches))
+        first_slot, values = self.first_slot, self.values[:count]
+        end = first_slot + count
+        verdicts = tuple(
+            replace(each, answered_below=min(each.answered_below, end)) if each.slot >= first_slot else each
+            for batch in batches[count:]
+            for each in batch.verdicts
+            if each.slot < end
+        )
+        return replace(self, values=(*values, value_with(verdicts)) if verdicts else values)
+
+
+def value_with(verdicts: tuple[Verdict, ...]) -> bytes:
+    """Return the value of a slot that carries verdicts, and neither commands nor a time."""
+    return encode_message(Batch(0, 0, (), verdicts=verdicts))

@@ -1,0 +1,119 @@
+"""Replay saved state into a snapshot: the one way in which a disk, a backup or an archive is restored.
+
+The slots run in an executor process under a replica's own ``Supervisor``, so the rules R20 to R24 hold as they did when
+the slots first ran. There is no leader to judge a fault that the log has no verdict for, such as a missing library. So
+the replay adds that verdict itself, after the last slot: the object is quarantined, and its calls are kept (Rule R22).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from concoord_ray.paxos.messages import Decided
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import (
+    BEFORE_ENTRIES,
+    FaultKind,
+    Reading,
+    Verdict,
+    decode_outline,
+    has_raised,
+)
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.results import Applied
+from concoord_ray.protocol.saved import SavedState, value_with
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.participant import FailStop
+from concoord_ray.roles.supervisor import Supervisor
+from concoord_ray.serving.transfer import Snapshot
+
+_TICK_INTERVAL_S = 0.02
+
+
+async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] = lambda _: None) -> bytes:
+    """Return a snapshot with the effects of all slots of ``saved``. It is of the same ensemble as ``saved``.
+
+    ``boot`` gives the settings if ``saved`` has none. ``replayed`` is called with the number of slots executed so far.
+    Raises SnapshotUnusable or SnapshotFailed if no object is to blame; faults of objects only quarantine them.
+    """
+    # The generation does not matter: each batch has the leader's last fencing token.
+    run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config, generation=0), saved)
+    try:
+        run.begin()
+        while not run.result.done():
+            await asyncio.wait([run.result], timeout=_TICK_INTERVAL_S)
+            run.fail_stop.step(run.tick)
+            replayed(min(max(0, run.applied_slot - saved.first_slot), len(saved.values)))
+        return bytes(run.result.result())
+    finally:
+        run.supervisor.close()
+
+
+class _Replay:
+    """Takes the place of the replica and of its leader for one supervisor."""
+
+    def __init__(self, boot: Boot, saved: SavedState) -> None:
+        self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
+        self.fail_stop = FailStop(self._fail)
+        self.supervisor = Supervisor(boot, self._executed, self.fail_stop)
+        self.applied_slot = -1
+        self._saved = saved
+        #: The end of the log, with the verdicts that this replay has added.
+        self._next_slot = saved.next_slot
+        self._is_saving = False
+        self._unsavable: set[int] = set()
+
+    def begin(self) -> None:
+        saved = self._saved
+        if saved.snapshot:
+            self.supervisor.restore(ChunkedBytes.of(saved.snapshot))
+        else:
+            self.applied_slot = 0
+        self.supervisor.execute([Decided(*each) for each in enumerate(saved.values, saved.first_slot)], [])
+
+    def tick(self) -> None:
+        supervisor = self.supervisor
+        supervisor.tick(time.monotonic())
+        if supervisor.fault is not None:
+            self._add(self._with_kept_calls(supervisor.fault))
+        elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
+            self._is_saving = True
+            supervisor.take_snapshot(self._taken)
+
+    def _with_kept_calls(self, fault: Verdict) -> Verdict:
+        """Return the verdict on a fault. Any saved call may have been answered, so those that it skips are kept."""
+        saved = self._saved
+        if fault.slot >= saved.next_slot:
+            return fault
+        later = map(decode_outline, saved.values[fault.slot - saved.first_slot :])
+        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
+            return fault
+        return replace(fault, answered_below=saved.next_slot, keeps_calls=True)
+
+    def _add(self, verdict: Verdict) -> None:
+        self._next_slot += 1
+        self.supervisor.execute([Decided(self._next_slot - 1, value_with((verdict,)))], [])
+
+    def _executed(self, applied: Applied | None, _: list[Reply | Reading]) -> None:
+        if applied is not None:
+            self.applied_slot = applied.next_slot
+
+    def _taken(self, taken: Snapshot | SnapshotFailed, fault: Verdict | None) -> None:
+        if isinstance(taken, Snapshot):
+            self.result.set_result(taken.data)
+        elif not taken.object_id or taken.object_id in self._unsavable:
+            self._fail(taken)
+        else:
+            self._is_saving = False
+            self._unsavable.add(taken.object_id)
+            fault = fault or Verdict((taken.object_id,), "__getstate__", f"failed: {taken}", kind=FaultKind.PICKLING)
+            self._add(replace(fault, slot=self._next_slot, entry=BEFORE_ENTRIES))
+
+    def _fail(self, error: BaseException) -> None:
+        if not self.result.done():
+            self.result.set_exception(error)

@@ -1,0 +1,133 @@
+"""A replay turns a snapshot and the log after it into a snapshot, in a real executor process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import StorageCorrupt
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Batch, Entry, Resume, Verdict, decode_batch, encode_message
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.segments import Segment
+from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.replay import replay
+from tests.machine.log import SECOND_NS, Client, Log, calling, refused
+
+BOOT = Boot("new", "another", b"", Config(), Role.REPLICA, 0, "concoord")
+
+
+class RecordedLog(Log):
+    """A log that keeps its values. Each slot takes a second."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.values: list[bytes] = []
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        self.time_ns += SECOND_NS
+        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries)))
+        return super().decide(*entries)
+
+    def saved(self) -> SavedState:
+        return SavedState("here", values=tuple(self.values))
+
+
+class Tally:
+    def __init__(self) -> None:
+        self.count = 0
+
+    def add(self, deadly_file: str = "") -> int:
+        if deadly_file and os.path.exists(deadly_file):
+            os._exit(1)
+        self.count += 1
+        return self.count
+
+    def spoil(self) -> None:
+        self.lock = threading.Lock()
+
+
+def after_replay(client: Client, saved: SavedState) -> Client:
+    """Return the client's session in the state that a replay leads to."""
+    snapshot = asyncio.run(asyncio.wait_for(replay(BOOT, saved), 60))
+    log = Log()
+    for machine in log.machines:
+        machine.restore(snapshot)
+        machine.take_applied()
+    log._slot = log.machines[0].next_slot
+    later = Client(log, client.session)
+    later.seq = client.seq
+    return later
+
+
+@pytest.fixture
+def log() -> RecordedLog:
+    return RecordedLog()
+
+
+def test_a_snapshot_and_overlapping_segments_are_replayed_up_to_a_time(log: RecordedLog) -> None:
+    client = log.open()
+    tally = client.create(Tally)
+    client.call(tally, "add")
+    saved = SavedState.of(bytes(log.machines[0].snapshot()))
+    for _ in range(5):
+        client.call(tally, "add")
+    segments = [Segment("here", 0, tuple(log.values[:5])), Segment("here", 4, tuple(log.values[4:]))]
+    saved = saved.extended(segments, "a test")
+    assert saved.next_slot == len(log.values)
+    assert after_replay(client, saved.until(log.time_ns - 2 * SECOND_NS)).call(tally, "add") == 5
+
+
+@pytest.mark.parametrize(
+    ("segment", "text"), [(Segment("here", 2, (b"",)), "slots 0 to 1 are missing"), (Segment("other", 0, ()), "other")]
+)
+def test_a_gap_or_another_ensembles_segment_is_named(segment: Segment, text: str) -> None:
+    with pytest.raises(StorageCorrupt, match=f"the file.*{text}"):
+        SavedState("here").extended([segment], "the file")
+
+
+def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its_calls(
+    log: RecordedLog, tmp_path: Path
+) -> None:
+    client = log.open()
+    fragile, sound = client.create(Tally), client.create(Tally)
+    for _ in range(3):
+        client.call(fragile, "add", str(tmp_path / "deadly"))
+        client.call(sound, "add")
+    (tmp_path / "deadly").touch()
+    client = after_replay(client, log.saved())
+    assert client.call(sound, "add") == 4
+    assert refused(client.ask(calling(fragile, "add"))) == "Quarantined"
+    (tmp_path / "deadly").unlink()
+    client.ask(Resume(fragile))
+    assert client.call(fragile, "add") == 4
+
+
+def test_a_verdict_beyond_the_time_to_stop_at_still_skips_its_call(log: RecordedLog) -> None:
+    client = log.open()
+    tally = client.create(Tally)
+    client.call(tally, "add")
+    client.call(tally, "add")
+    verdict = Verdict((tally,), "Tally.add", "hung", slot=len(log.values) - 1, entry=0)
+    log.values.append(encode_message(replace(decode_batch(log.values[-1]), entries=(), verdicts=(verdict,))))
+    log.values[-1] = encode_message(replace(decode_batch(log.values[-1]), wall_ns=log.time_ns + 1))
+    client = after_replay(client, log.saved().until(log.time_ns))
+    client.ask(Resume(tally))
+    assert client.call(tally, "add") == 2
+
+
+def test_an_object_that_cannot_be_pickled_does_not_stop_the_others(log: RecordedLog) -> None:
+    client = log.open()
+    spoiled, sound = client.create(Tally), client.create(Tally)
+    client.call(spoiled, "spoil")
+    client.call(sound, "add")
+    client = after_replay(client, log.saved())
+    assert client.call(sound, "add") == 2
+    assert refused(client.ask(calling(spoiled, "add"))) == "Quarantined"
