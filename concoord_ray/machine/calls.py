@@ -70,8 +70,8 @@ _WAITS_NO_MORE = CallTimeout(
 #: A session remembers this many of its Ray tasks that have ended.
 _ENDED_TASKS = 1000
 
-#: New calls are refused when too many results are unacknowledged. Beyond this multiple of that limit, even the results
-#: of calls that were already in flight are dropped ...
+#: New calls are refused when too many results are unacknowledged. Calls that were already in flight are executed. Their
+#: results are dropped only when one session has ``max_kept_bytes``, or all together have this multiple of that ...
 _EXCESS = 2
 #: ... unless they are smaller than this.
 _SMALL_BYTES = 1 << 10
@@ -197,12 +197,11 @@ class Calls(Host):
                 f"max_frame_bytes. Items that it took from a Queue go back there."
             )
             return refuse(ResultTooLarge(text))
-        is_over = session.kept_bytes + size > _EXCESS * config.max_unacknowledged_bytes
-        if is_over or kept_bytes + size > _EXCESS * config.max_kept_bytes:
+        if session.kept_bytes + size > config.max_kept_bytes or kept_bytes + size > _EXCESS * config.max_kept_bytes:
             text = (
                 f"Call {seq} was executed, but its result of {size} bytes is not kept: there are {kept_bytes} "
-                f"bytes of results already that their callers have not acknowledged. Keep fewer calls in flight, and "
-                f"check the object before a retry."
+                f"bytes of results already that their callers have not acknowledged. Keep fewer calls in flight, or "
+                f"raise max_unacknowledged_bytes. Check the object before a retry."
             )
             return refuse(OutcomeUnknown(text))
         return answer

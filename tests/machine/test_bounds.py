@@ -207,7 +207,7 @@ def test_closing_a_session_drops_its_kept_results() -> None:
     client, other = log.open(), log.open()
     register = client.create(Register)
     other.ask(calling(register, "echo", "z" * 4_000))
-    client.ask(calling(register, "echo", "y" * 12_000))
+    client.ask(calling(register, "echo", "y" * 8_000))
     assert refused(other.ask(calling(register, "echo", 1))) == "Overloaded"
     log.decide(client.entry(CloseSession()))
     assert other.call(register, "echo", 1) == 1
@@ -217,7 +217,8 @@ def test_the_size_of_kept_results_survives_a_snapshot() -> None:
     log = log_with(max_kept_bytes=10_000)
     client = log.open()
     register = client.create(Register)
-    client.ask(calling(register, "echo", "y" * 12_000))
+    client.ask(calling(register, "echo", "y" * 9_400))
+    client.ask(calling(register, "echo", "z" * 900))
     restored = StateMachine("here", TunedConfig(max_kept_bytes=10_000))
     restored.restore(bytes(log.machines[0].snapshot()))
     assert restored.take_applied().crowded == (client.session,)
@@ -246,7 +247,7 @@ def test_replicas_refuse_calls_by_the_batch_not_by_their_own_count() -> None:
 
 
 def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
-    log = log_with(max_unacknowledged_bytes=10_000)
+    log = log_with(max_unacknowledged_bytes=5_000, max_kept_bytes=20_000)
     client = log.open()
     register = client.create(Register)
     calls = [client.entry(calling(register, "echo", f"{n}" * 6_000)) for n in range(5)]
