@@ -16,6 +16,7 @@ SHIPPED = {f"{cls.__module__}.{cls.__name__}": cls for cls in (getattr(objects, 
 ALSO_PUBLIC = (
     *("runtime.typed.Options", "config.Config", "testing.Faults"),
     *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
+    "protocol.reports.TimerFailure",
 )
 
 

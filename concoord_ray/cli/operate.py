@@ -503,6 +503,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "arguments": info.given,
         "size_bytes": report.size_bytes,
         "fault": report.fault or None,
+        "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
         **use,
     }
@@ -524,6 +525,10 @@ def report_as_text(report: ObjectReport) -> str:
             ("repr", report.text),
         )
     )
+    if (failure := report.timer_failure) is not None:
+        at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
+        heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"
+        lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     return "\n".join([*object_lines([report.use])[1:], "", *lines])
 
 

@@ -27,6 +27,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_text
+from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
     Cancel,
@@ -41,15 +42,16 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.introspection import identity
-from concoord_ray.runtime.timer import CallbackFailed, Timer
+from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
-from concoord_ray.store.table import ObjectTable, raised, refuse, value
+from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
 _CANCELLED = CallCancelled(
     "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
@@ -85,8 +87,11 @@ _TIMERS_PER_DELETION = 32
 #: Maximum length of ``Batch.crowded``.
 _MOST_CROWDED = 1000
 
-
 _ERROR_CHARACTERS = 300
+#: The end of a timer's traceback is kept, up to this length.
+_TRACEBACK_CHARACTERS = 4000
+#: A timer's traceback is not logged if its object has had the same one within this time.
+_LOG_AGAIN_S = 60.0
 
 
 class Calls(Host):
@@ -407,11 +412,27 @@ class Calls(Host):
     def _ring(self, alarm: Alarm, growth: dict[int, int]) -> None:
         """Ring an alarm. ``growth`` counts for each object the timers set in this slot, less those that have rung."""
         owner, before = owner_of(alarm), self.state.timers.n_set
-        if self._may_run(alarm.primitive, "rings"):
+        if type(alarm.primitive) is Timer:
+            if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
+                self._timer_raised(alarm.primitive, error)
+        elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
         growth[owner] = growth.get(owner, 0) + self.state.timers.n_set - before - 1
         if growth[owner] > _MAX_TIMER_GROWTH:
-            raise CallbackFailed from Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+            raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+
+    def _timer_raised(self, timer: Timer, error: Answer) -> None:
+        """Record the exception of a timer's callback, which has no caller: for ``inspect``, the log and the metrics."""
+        self.note_error(timer.object_id, timer._name, error)
+        self.applied.timer_errors += 1
+        text, now_s = error_text(error.payload)[-_TRACEBACK_CHARACTERS:], self.state.wall_ns / 1e9
+        record = self.state.objects.record(timer.object_id)
+        last = None if record is None else record.timer_failure
+        if last is None or last.traceback != text or now_s - last.at_s >= _LOG_AGAIN_S:
+            whose = f"the deleted object {timer.object_id}" if record is None else named(record.info)
+            self.applied.tracebacks.append((f"{timer._name} of {whose}", text))
+        if record is not None:
+            record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, text)
 
     def cancel_timers_of(self, object_id: int) -> None:
         """Cancel the timers that a failed constructor has set.
@@ -501,6 +522,10 @@ class Calls(Host):
         return alarm
 
     @override
+    def turn_off(self, alarm: Alarm) -> None:
+        alarm.deadline_ns = None
+
+    @override
     def waits(self, waiter: Waiter) -> bool:
         session = self.state.sessions.get(waiter.session)
         return session is not None and session.parked.get(waiter.seq) is waiter
@@ -545,6 +570,13 @@ class Calls(Host):
     def is_deleted(self, object_id: int, instance: Any) -> bool:
         group = self.state.objects.group(object_id) or Group()
         return any(each.instance() is instance for each in group.deleted.values())
+
+    @override
+    def id_of(self, object_id: int, instance: Any) -> int:
+        records = (self.state.objects.group(object_id) or Group()).objects
+        if object_id in records and records[object_id].instance is instance:
+            return object_id
+        return next((other for other, record in records.items() if record.instance is instance), object_id)
 
     @override
     def copy(self, object_id: int, value: Any) -> Any:

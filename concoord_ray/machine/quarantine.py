@@ -63,7 +63,7 @@ _never_finalized: list[Any] = []
 class CannotExecute(Exception):
     """A fault that stops the slot, since it cannot be sent to a caller as an answer.
 
-    Either this replica lacks code or data that other replicas may have, or a timer, which has no caller, has raised.
+    This replica lacks code or data that other replicas may have.
     """
 
     def __init__(self, fault: Verdict) -> None:

@@ -24,6 +24,7 @@ from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, ObjectInfo, encode_message
 from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
     SnapshotHeader,
     SnapshotUnusable,
@@ -51,6 +52,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     #: None if the object is deleted.
     code: bytes | None = None
     history: tuple[tuple[bytes, str], ...] = ()
+    timer_failure: TimerFailure | None = None
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -149,7 +151,7 @@ class _Draft:
             self._users.setdefault(code, group)
         objects = [self._object(each.info) for each in group.deleted.values()]
         for record in group.objects.values():
-            objects.append(self._object(record.info, record.code.id, record.history))
+            objects.append(self._object(record.info, record.code.id, record.history, record.timer_failure))
             self._instances.add(identity(record.instance))
         codes = [code.id for code in group.codes]
         return _StoredGroup(objects, codes, group.installed, len(data), frozen, group.until_search, group.unreached)
@@ -209,7 +211,8 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)
         else:
-            group.objects[each.id] = Record(info, library.codes[each.code], group, history=each.history)
+            record = group.objects[each.id] = Record(info, library.codes[each.code], group)
+            record.history, record.timer_failure = each.history, each.timer_failure
     return group
 
 

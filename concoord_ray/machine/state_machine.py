@@ -72,9 +72,7 @@ from concoord_ray.protocol.owners import Owner
 from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
-from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.runtime.limits import even_stack
-from concoord_ray.runtime.timer import CallbackFailed
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
@@ -192,8 +190,6 @@ class StateMachine:
                     self._apply_entry(entry)
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
-        except CallbackFailed as error:
-            raise CannotExecute(MARKER.position().fault(f"raised {summary_of(error.__cause__ or error)}")) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
         if batch.stop_sign:

@@ -18,7 +18,7 @@ from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.history import Watchable
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import ReadOnlyEffects, current, now
+from concoord_ray.runtime.context import now
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
@@ -426,10 +426,9 @@ class Map(Watchable[K, V]):
             seconds = 0.0
         elif self._sweep_at <= now() + seconds:
             return
-        if not isinstance(current().effects, ReadOnlyEffects):  # A migration may write items, but set no timer.
-            if self._sweep_timer is not None:
-                self._sweep_timer.cancel()
-            self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds
 
     def _sweep(self) -> None:
         self._sweep_timer, self._sweep_at, time = None, math.inf, now()

@@ -109,6 +109,17 @@ class SessionUses:
 
 
 @dataclass(frozen=True, slots=True)
+class TimerFailure:
+    """The last exception that a callback of an object's timers has raised."""
+
+    #: How many times the object's timers have raised in all.
+    count: int
+    #: The Unix time of the last exception.
+    at_s: float
+    traceback: str
+
+
+@dataclass(frozen=True, slots=True)
 class ObjectReport:
     """A description of one object: its class, its state as text, its size, and who holds or waits for it."""
 
@@ -122,6 +133,8 @@ class ObjectReport:
     use: ObjectUse
     #: The reason why the object cannot be in a snapshot, if measuring its size has shown one. Otherwise empty.
     fault: str = ""
+    #: None if none of its timers has raised.
+    timer_failure: TimerFailure | None = None
 
     @property
     def version(self) -> int:

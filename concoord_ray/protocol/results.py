@@ -101,6 +101,9 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     quarantined: tuple[Quarantine, ...] | None = None
     #: Whether the next deadline is an alarm's. An alarm must ring on time, while a timeout may wait for the next tick.
     is_alarm_next: bool = False
+    #: How many callbacks of timers have raised. For those that are to be logged: the timer's name, and the traceback.
+    timer_errors: int = 0
+    tracebacks: list[tuple[str, str]] = []
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

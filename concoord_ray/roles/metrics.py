@@ -57,6 +57,7 @@ EXPIRIES = Metric("session_expiries_total", "Sessions that ended without being c
 WAITERS = Metric("waiters", "Calls that wait in an object.")
 WAIT_DURATION = Metric("wait_duration_seconds", "Time that a call has waited in an object.", buckets=_DURATIONS_S)
 HOLD_DURATION = Metric("hold_duration_seconds", "Time that a lock or permit was held.", buckets=_DURATIONS_S)
+TIMER_ERRORS = Metric("timer_errors_total", "Callbacks of timers that have raised.")
 QUARANTINED = Metric("quarantined_objects", "Objects in quarantine.")
 
 
@@ -78,13 +79,18 @@ class EventKind(str, enum.Enum):
     MOVE = "move"
     SESSION_EXPIRED = "session expired"
     QUARANTINE = "quarantine"
+    TIMER_ERROR = "timer error"
 
 
 event_logger = logging.getLogger("concoord_ray.events")
 
 
-def log_event(kind: EventKind, ensemble: str, text: str, *, is_routine: bool = False) -> None:
-    """Log an event in one line, as a warning unless it is routine. Only one member should log each event."""
+def log_event(kind: EventKind, ensemble: str, text: str, *, is_routine: bool = False, traceback: str = "") -> None:
+    """Log an event in one line, as a warning unless it is routine. Only one member should log each event.
+
+    A ``traceback`` follows in further lines.
+    """
     text = " ".join(text.split())
+    lines = f"\n{traceback.rstrip()}" if traceback else ""
     level = logging.INFO if is_routine else logging.WARNING
-    event_logger.log(level, "%s in %r: %s", kind.value, ensemble, text, extra={"event": (kind, text)})
+    event_logger.log(level, "%s in %r: %s%s", kind.value, ensemble, text, lines, extra={"event": (kind, text)})

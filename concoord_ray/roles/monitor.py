@@ -46,7 +46,7 @@ class ReplicaMonitor:
         self.snapshot_bytes = 0
         self._boot = boot
         self._is_restarted = is_restarted
-        self._meter = Meter(metrics.ELECTIONS, metrics.CALLS, metrics.REFUSALS, metrics.EXPIRIES)
+        self._meter = Meter(metrics.ELECTIONS, metrics.CALLS, metrics.REFUSALS, metrics.EXPIRIES, metrics.TIMER_ERRORS)
         #: Replies since the last measurement, by outcome.
         self._replies = [0] * (max(Outcome) + 1)
         self._time_ns = 0
@@ -85,6 +85,8 @@ class ReplicaMonitor:
             observed[metrics.HOLD_DURATION].extend(applied.held_s)
         for expiry in applied.expired:
             self._expired(expiry)
+        if applied.timer_errors:
+            self._timers_raised(applied)
 
     def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
         """Log elections, view changes and quarantines since the last call."""
@@ -139,6 +141,11 @@ class ReplicaMonitor:
             text += ", again" if last == replica.me else f", after replica {last.index}"
         self._meter.counts[metrics.ELECTIONS, ""] += 1
         log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
+
+    def _timers_raised(self, applied: Applied) -> None:
+        self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors
+        for timer, traceback in applied.tracebacks:
+            log_event(EventKind.TIMER_ERROR, self._boot.name, f"{timer} has raised", traceback=traceback)
 
     def _expired(self, expiry: Expiry) -> None:
         self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1

@@ -318,6 +318,9 @@ class Effects(Protocol):
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm that calls ``primitive._rings`` after ``seconds`` of ensemble time."""
 
+    def turn_off(self, alarm: Alarm) -> None:
+        """Prevent an alarm from ringing."""
+
     def parked(self, waiter: Waiter) -> None:
         """Record that the current call waits from now on."""
 
@@ -348,6 +351,9 @@ class Effects(Protocol):
     def is_deleted(self, object_id: int, instance: Any) -> bool:
         """Return whether an instance is a deleted replicated object of the group of ``object_id``."""
 
+    def id_of(self, object_id: int, instance: Any) -> int:
+        """Return the id of an instance if it is a replicated object of the group of ``object_id``, else that id."""
+
     def copy(self, object_id: int, value: Any) -> Any:
         """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
 
@@ -367,6 +373,7 @@ class ReadOnlyEffects(Effects):
     changing = _refusal("acquire, release or wake")
     next_token = _refusal("draw a token")
     alarm = _refusal("set an alarm")
+    turn_off = _refusal("cancel a timer")
     parked = _refusal("block")
     waits = answer = _refusal("wake a waiting call")
     granted = _refusal("be granted anything")
@@ -401,6 +408,10 @@ class ReadOnlyEffects(Effects):
     @override
     def is_deleted(self, object_id: int, instance: Any) -> bool:
         return self._effects.is_deleted(object_id, instance)
+
+    @override
+    def id_of(self, object_id: int, instance: Any) -> int:
+        return self._effects.id_of(object_id, instance)
 
     @override
     def copy(self, object_id: int, value: Any) -> Any:

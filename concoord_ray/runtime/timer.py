@@ -11,15 +11,10 @@ from typing_extensions import override
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import completed
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
 LONGEST_DELAY_S = 1e9
-
-
-class CallbackFailed(Exception):
-    """A timer's callback has raised an error that no caller can receive. The error is the ``__cause__``."""
 
 
 @stored("Timer")
@@ -27,9 +22,12 @@ class Timer(Primitive):
     """A pending ``concoord.call_later``. Keep it in an attribute if it may have to be cancelled."""
 
     def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        effects = current().effects
+        if inspect.ismethod(callback):  # The timer of another object's method belongs to that object.
+            self.object_id = effects.id_of(self.object_id, callback.__self__)
         self._callback = callback
         self._args = args
-        self._alarm = current().effects.alarm(self, seconds)
+        self._alarm = effects.alarm(self, seconds)
 
     @property
     def is_pending(self) -> bool:
@@ -38,22 +36,21 @@ class Timer(Primitive):
 
     def cancel(self) -> None:
         """Prevent the callback from running. This has no effect if the callback has already run."""
-        current().effects.changing()
-        self._alarm.deadline_ns = None
+        current().effects.turn_off(self._alarm)
+
+    @property
+    def _name(self) -> str:
+        """The callback's name, for reports."""
+        return f"the timer {getattr(self._callback, '__qualname__', 'of the object')}"
 
     @override
     def _rings(self, alarm: Alarm) -> None:
         effects = current().effects
         if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):
             return
-        mark(self.object_id, f"the timer {getattr(self._callback, '__qualname__', 'of the object')}")
-        try:
-            context = CallContext(effects, 0, 0, "", self.object_id)
-            context.run(completed, (context.run(self._callback, self._args),))
-        except BaseException as error:  # User code may raise anything.
-            if is_out_of_memory(error):
-                raise
-            raise CallbackFailed from error
+        mark(self.object_id, self._name)
+        context = CallContext(effects, 0, 0, "", self.object_id)
+        context.run(completed, (context.run(self._callback, self._args),))
 
 
 @stored("call_later")
@@ -66,8 +63,11 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     Afterwards ``@when`` guards are evaluated again. The callback never runs early, and the time in which the whole
     ensemble was stopped is not counted. If the callback is a method of an object that was deleted, it does not run.
 
-    The callback has no caller, so it cannot wait. If it raises, its changes are undone and the object is quarantined.
-    After ``concoord.upgrade`` the callback runs again: a method with its new code, and a lambda with its old code.
+    The callback has no caller, so it cannot wait. If it raises, what it has changed stays and the object goes on, as
+    after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.
+
+    After ``concoord.upgrade`` a method runs with its new code, and a lambda with its old code. An upgrade is refused if
+    the method of a pending timer would be gone, or would not take ``args``.
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")

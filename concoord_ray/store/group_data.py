@@ -84,12 +84,22 @@ def _supplied(what: str, *args: Any) -> Any:
 @stored("bound")
 def _bound(instance: Any, name: str) -> MethodType:
     """Restore a bound method by its name, so that it runs the new code after an upgrade."""
-    return MethodType(getattr(type(instance), name, partial(_removed, name)), instance)
+    function = getattr(type(instance), name, None)
+    return MethodType(function if callable(function) else partial(_removed, name), instance)
 
 
 @stored("removed")
 def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
     raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
+
+
+def removed_method(callback: Any) -> str:
+    """Return the name of the method that a callback calls if an upgrade has removed that method, else ""."""
+    while type(callback) in (MethodType, partial):
+        if type(callback) is partial and callback.func is _removed:
+            return str(callback.args[0])
+        callback = callback.__func__ if type(callback) is MethodType else callback.func
+    return ""
 
 
 class _Output:

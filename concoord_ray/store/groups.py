@@ -21,6 +21,7 @@ import msgspec
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo, Outcome
 from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Effects, Primitive
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.introspection import identity
@@ -69,8 +70,8 @@ class Frozen(msgspec.Struct):
     payload: bytes
     #: Waiters whose calls have been given the group's ``answer``, but which are still in their queues.
     waiters: list[Any] = []
-    #: (deadline, alarm)
-    alarms: list[tuple[int, Any]] = []
+    #: In the order in which they come due.
+    alarms: list[Any] = []
     #: (scope, primitive)
     holdings: list[tuple[Scope, Any]] = []
     #: (session, seq, grant) of calls that were answered before the group was frozen.
@@ -89,7 +90,7 @@ class Frozen(msgspec.Struct):
             self.outcome,
             self.payload,
             [replace(target) for target in self.waiters],
-            [(deadline_ns, replace(target)) for deadline_ns, target in self.alarms],
+            [replace(target) for target in self.alarms],
             [(scope, replace(target)) for scope, target in self.holdings],
             [(session, seq, replace(target)) for session, seq, target in self.grants],
             [replace(target) for target in self.void_grants],
@@ -160,6 +161,7 @@ class Record:
     guards: GuardQueue = field(default_factory=GuardQueue)
     #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
     history: tuple[tuple[bytes, str], ...] = ()
+    timer_failure: TimerFailure | None = None
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id
@@ -214,8 +216,7 @@ class InboundReferences(NamedTuple):
 
         ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
         """
-        for alarm in filter(belongs, self.timers.live()):
-            frozen.alarms.append((alarm.deadline_ns or 0, alarm))
+        frozen.alarms += filter(belongs, self.timers.live())
         if frozen.alarms:
             self.timers.reset([each for each in self.timers.live() if not belongs(each)])
         for session in self.sessions.values():
@@ -232,8 +233,7 @@ class InboundReferences(NamedTuple):
 
     def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
         """Undo ``set_aside``. Return (scope, primitive) for each holder that has ended in the meantime."""
-        for deadline_ns, alarm in frozen.alarms:
-            alarm.deadline_ns = deadline_ns
+        for alarm in frozen.alarms:
             self.timers.set(alarm)
         for session_id, seq, grant in frozen.grants:
             answers = self.sessions[session_id].answers if session_id in self.sessions else {}

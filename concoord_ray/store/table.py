@@ -126,9 +126,9 @@ class ObjectTable:
         if info is None:
             return no_such(command.name)
         record = self._objects[info.object_id]
-        used = use(sessions, info, command.limit)
+        used, failure = use(sessions, info, command.limit), record.timer_failure
         if not _is_running(record.group):
-            return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used))
+            return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used, "", failure))
         mark(info.object_id, f"{info.class_name}.__repr__")
         others = by_identity(other.instance for other in record.group.objects.values())
         size_bytes, fault = None, ""
@@ -138,7 +138,7 @@ class ObjectTable:
             if is_out_of_memory(error):
                 raise
             fault = f"{type(error).__name__}: {text_of(error)}"
-        report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault)
+        report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault, failure)
         return encode_message(report)
 
     def other_origin(self, name: str, origin: str) -> str:

@@ -1,6 +1,7 @@
 """Upgrade an object: pickle its group's data, load a copy with the new classes, migrate the copy, and swap it in.
 
-The group does not change before the swap, and the swap runs no user code. So a failed upgrade has no effect.
+The group does not change before the swap, and the swap runs no user code. So a failed upgrade has no effect. An upgrade
+also fails if a timer that is pending after the migration could not be called.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
@@ -9,8 +10,10 @@ that remains in use is changed to refer to the new classes.
 
 from __future__ import annotations
 
+import inspect
 import random
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NoReturn
 
@@ -27,10 +30,11 @@ from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.marker import mark
-from concoord_ray.runtime.context import CallContext, Effects, ReadOnlyEffects
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.timer import Timer
 from concoord_ray.store.code import LOCAL, Code, Library
-from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer
+from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer, removed_method
 from concoord_ray.store.groups import Group, InboundReferences, Record
 
 #: A budget so large that a digest covers the whole value instead of a sample.
@@ -53,6 +57,7 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
     is_recompiled = bool(about.source) and about.source == command.about.source and about.python != command.about.python
     migrates = command.force or not (is_known(record, command) or is_recompiled)
     codes: list[Code] = []
+    migrating = _Migrating(effects)
     mark(object_id, "__setstate__")
     try:
         for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
@@ -63,11 +68,18 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
         instance = loaded.instances[object_id]
         if command.migrate and migrates:
             mark(object_id, "migrate")
-            CallContext(_Migrating(effects), 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
+            CallContext(migrating, 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check(instance, loaded.instances.values())
+        _check_timers(
+            (*loaded.targets, *migrating.alarms), [loaded.instances.get(each) for each in record.group.deleted]
+        )
         history = [(about.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
         rebuild.swap(loaded)
+    except BaseException:
+        for alarm in migrating.alarms:
+            effects.turn_off(alarm)
+        raise
     finally:
         for code in codes:
             library.release(code)
@@ -77,6 +89,36 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
     record.info = msgspec.structs.replace(
         record.info, class_name=command.class_name, methods=methods, about=about, version=version
     )
+
+
+def _check_timers(targets: Iterable[Any], deleted: Iterable[Any]) -> None:
+    """Raise TypeError if a pending timer could not be called. Methods of the ``deleted`` instances never are."""
+    never_called = {identity(each) for each in deleted if each is not None}
+    for alarm in targets:
+        if type(alarm) is not Alarm or type(timer := alarm.primitive) is not Timer or not timer.is_pending:
+            continue
+        is_called = identity(getattr(timer._callback, "__self__", None)) not in never_called
+        if is_called and (obstacle := _obstacle(timer)):
+            raise TypeError(
+                f"A pending timer could not be called after this upgrade: {obstacle}. Nothing has changed. Keep the "
+                f"method until its timers have run, or let migrate cancel the timer and start another."
+            )
+
+
+def _obstacle(timer: Timer) -> str:
+    """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
+    if name := removed_method(timer._callback):
+        return f"the method {name!r} is gone"
+    callback, args, keywords = timer._callback, timer._args, {}
+    if type(callback) is partial:
+        callback, args, keywords = callback.func, (*callback.args, *args), callback.keywords
+    try:
+        inspect.signature(callback, follow_wrapped=False).bind(*args, **keywords)
+    except TypeError as error:
+        return f"{getattr(callback, '__qualname__', 'its callback')} does not take the timer's arguments ({error})"
+    except ValueError:  # Some builtins have no signature.
+        pass
+    return ""
 
 
 def align(group: Group, names: dict[str, Any], library: Library, effects: Effects, inbound: InboundReferences) -> None:
@@ -98,7 +140,21 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
 
 
 class _Migrating(ReadOnlyEffects):
-    """The effects of ``migrate``, which may change nothing but its copy of the group."""
+    """The effects of ``migrate``, which may change its copy of the group, and start and cancel that copy's timers."""
+
+    def __init__(self, effects: Effects) -> None:
+        super().__init__(effects)
+        #: The alarms that it has set, which a failed upgrade turns off.
+        self.alarms: list[Alarm] = []
+
+    @override
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:  # type: ignore[override]
+        self.alarms.append(self._effects.alarm(primitive, seconds))
+        return self.alarms[-1]
+
+    @override
+    def turn_off(self, alarm: Alarm) -> None:  # type: ignore[override]
+        self._effects.turn_off(alarm)
 
     @override
     def random(self) -> random.Random:

@@ -29,7 +29,7 @@ from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
 from concoord_ray.protocol.commands import About, MethodFlag, ObjectInfo, Quarantine
-from concoord_ray.protocol.reports import Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
+from concoord_ray.protocol.reports import Holder, ObjectReport, ObjectUse, SessionUses, TimerFailure, Uses, Waiting
 
 
 def member(role: str, index: int, **fields: Any) -> MemberStatus:
@@ -232,6 +232,14 @@ def test_a_report_as_text_has_the_holders_and_the_class() -> None:
         "size     312 bytes",
         r"repr     <Ledger\n of 3>",
     ]
+
+
+def test_a_report_has_the_last_traceback_of_a_timer() -> None:
+    failed = dataclasses.replace(report(), timer_failure=TimerFailure(2, 0.0, "  in _tick\nKeyError: \x1b\n"))
+    heading, *traceback = report_as_text(failed).splitlines()[-3:]
+    assert heading.startswith("Exceptions in its timers: 2.")
+    assert traceback == ["  in _tick", r"KeyError: \x1b"]
+    assert report_as_plain(failed)["timer_failure"]["count"] == 2
 
 
 def test_a_report_as_json_has_the_class_methods_and_holders() -> None:

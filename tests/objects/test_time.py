@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import itertools
 import weakref
@@ -12,10 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import concoord_ray as concoord
-from concoord_ray.machine.quarantine import CannotExecute
-from concoord_ray.objects import Counter, Map, RateLimiter
-from concoord_ray.protocol.commands import Construct, Delete
-from tests.machine.log import Handle, calling, creation, upgrading
+from concoord_ray.objects import Counter, Map, Queue, RateLimiter
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
+from concoord_ray.protocol.marker import MARKER
+from concoord_ray.protocol.reports import decode_report
+from concoord_ray.roles.metrics import TIMER_ERRORS
+from tests.machine.log import Handle, calling, creation, error, upgrading
 from tests.objects.calls import RestoredStory, Story
 from tests.support.members import PATIENCE_S, members
 
@@ -37,11 +41,6 @@ class Clock:
     @concoord.when(lambda self, ticks: self.ticks >= ticks)
     def reached(self, ticks: int) -> int:
         return self.ticks
-
-
-class FixedClock(Clock):
-    def _tick(self, every_s: float, step: Any) -> None:
-        self.ticks += int(step)
 
 
 def test_a_timer_runs_once_when_it_is_due_and_wakes_guarded_calls() -> None:
@@ -87,9 +86,9 @@ def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.Mo
     monkeypatch.setattr("concoord_ray.machine.calls._MAX_TIMER_GROWTH", 3)
     story = Story(Rabbits)
     story.passes(1)
-    with pytest.raises(CannotExecute, match="grown in number") as stopped:
+    with pytest.raises(concoord.Overloaded, match="grown in number"):
         story.passes(1)
-    assert stopped.value.fault.objects == (story.object_id,)
+    assert MARKER.position().object_id == story.object_id
 
 
 def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
@@ -110,15 +109,113 @@ def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
     assert instance() is None
 
 
-def test_a_callback_that_raises_quarantines_its_object_and_runs_again_after_an_upgrade() -> None:
-    with members() as here:
-        clock, good = here.create(Clock).object_id, here.create(Counter).object_id
-        here.client.call(calling(clock, "start", 0.01, "7"))
-        with pytest.raises(concoord.Quarantined, match=r"timer Clock._tick raised TypeError"):
-            here.client.call(calling(clock, "reached", 1), timeout_s=PATIENCE_S)
-        assert here.client.call(calling(good, "increment")) == 1
-        here.client.call(upgrading(clock, FixedClock))
-        assert here.client.call(calling(clock, "reached", 1), timeout_s=PATIENCE_S) == 7
+class Careless(Clock):
+    def _tick(self, every_s: float, step: Any) -> None:
+        self.ticks += 1
+        if self.ticks < 3:
+            self.start(every_s, step)
+        raise step
+
+    def start_other(self, other: Careless) -> None:
+        other.start(1, KeyError())
+
+    def put_later(self, queue: Any) -> None:
+        concoord.call_later(1, lambda: queue.put("late"))
+
+
+@pytest.mark.parametrize("raised", [KeyError("sku"), SystemExit("sku")], ids=repr)
+def test_a_callback_that_raises_keeps_its_changes_and_is_reported(
+    raised: BaseException, caplog: pytest.LogCaptureFixture
+) -> None:
+    with members(replicas=3) as here:
+        clock = here.create(Careless, name="clock").object_id
+        here.client.call(calling(clock, "start", 0.01, raised))
+        assert here.client.call(calling(clock, "reached", 3), timeout_s=PATIENCE_S) == 3
+        failure = decode_report(here.client.call(DescribeObject("clock", 1), readonly=True)).timer_failure
+        assert failure is not None
+        assert failure.count == 3
+        assert sum(here.roles[Role.REPLICA, index].measure().counts[TIMER_ERRORS, ""] for index in range(3)) == 3
+    logged = [each.getMessage() for each in caplog.records if failure.traceback.rstrip() in each.getMessage()]
+    assert len(logged) == 1
+    assert "the timer Careless._tick of Careless, object 1 called 'clock'" in logged[0]
+    assert "sku" in failure.traceback
+
+
+def test_a_callback_that_would_wait_raises_and_harms_no_queue() -> None:
+    story = RestoredStory(Queue, 1)
+    client = story.session("a")
+    story.call("a", "put", "first")
+    client.call(client.create(Careless), "put_later", Handle(story.object_id))
+    story.passes(1)
+    assert "cannot wait" in story.log.applied.tracebacks[0][1]
+    assert (story.call("a", "get"), story.call("a", "qsize")) == ("first", 0)
+
+
+def test_a_timer_belongs_to_the_object_whose_method_it_calls() -> None:
+    story = RestoredStory(Careless)
+    client = story.session("a")
+    other = client.create(Careless)
+    client.call(other, "start_other", Handle(story.object_id))
+    story.passes(1)
+    story.passes(0)
+    for machine in story.log.machines:
+        records = [machine.objects.record(each) for each in (story.object_id, other)]
+        assert [record is not None and record.timer_failure is not None for record in records] == [True, False]
+
+
+class Renamed:
+    ticks: int
+    reached = Clock.reached
+
+    def _tock(self) -> None:
+        self.ticks += 100
+
+
+class Narrowed(Renamed):
+    def _tick(self) -> None: ...
+
+
+class NoMethod(Renamed):
+    _tick = 3
+
+
+class PartialClock(Clock):
+    def start(self, every_s: float, step: Any = 1) -> None:
+        self.timer = concoord.call_later(every_s, functools.partial(self._tick, every_s), step)
+
+
+def start_another(clock: Any) -> None:
+    concoord.call_later(2, clock._tock)
+
+
+def replace_timer(clock: Any) -> None:
+    clock.timer.cancel()
+    start_another(clock)
+
+
+def replace_timer_and_fail(clock: Any) -> None:
+    replace_timer(clock)
+    raise ValueError("pending timer")
+
+
+@pytest.mark.parametrize("old", [Clock, PartialClock])
+@pytest.mark.parametrize(
+    ("new", "migrate"),
+    [(Renamed, None), (Narrowed, start_another), (NoMethod, None), (Renamed, replace_timer_and_fail)],
+)
+def test_an_upgrade_that_would_break_a_timer_changes_nothing_unless_it_replaces_the_timer(
+    old: type, new: type, migrate: Any
+) -> None:
+    story = RestoredStory(old)
+    client = story.session("a")
+    story.call("a", "start", 1)
+    assert "pending timer" in str(error(client.ask(upgrading(story.object_id, new, migrate))))
+    story.passes(2)
+    assert story.call("a", "reached", 0) == 1
+    client.upgrade(story.object_id, new, replace_timer)
+    story.waits("b", "reached", 2)
+    assert (story.passes(1), story.passes(1)) == ({}, {"b": 101})
+    assert story.log.applied.next_deadline_ns is None
 
 
 def test_a_map_frees_expired_entries_without_writes() -> None:
