@@ -288,10 +288,16 @@ class Client:
             raise self.tracker.closed_error(may_have_run=False)
 
     def wait_until_open(self, timeout_s: float) -> None:
-        """Wait until the ensemble has opened a session for this process. Raises QuorumLost or Overloaded if not."""
+        """Wait until the ensemble has opened a session for this process.
+
+        Raises QuorumLost or Overloaded if it has not in time, and ConfigurationError if it has another version.
+        """
         until_s, tracker, sleeper = time.monotonic() + timeout_s, self.tracker, Sleeper()
         while tracker.session_id is None:
             self.check_open()
+            if isinstance(tracker.refusal, ConfigurationError):
+                refusal, tracker.refusal = tracker.refusal, None  # The next wait asks again.
+                raise refusal
             if time.monotonic() >= until_s:
                 if isinstance(tracker.refusal, Overloaded):
                     raise tracker.refusal

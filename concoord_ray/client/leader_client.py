@@ -8,6 +8,8 @@ from collections import deque
 from typing_extensions import override
 
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
@@ -42,6 +44,8 @@ class LeaderClient(ParticipantOwner):
     def why_unreachable(self) -> Absence:
         """Return why no replica is connected."""
         name, directory = self.participant.boot.name, self.participant.directory
+        if (refusal := self._other_version()) is not None:
+            return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
         addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
         if addresses:
@@ -58,6 +62,12 @@ class LeaderClient(ParticipantOwner):
             f"{status} names the registries' processes and nodes: resume or kill one that hangs, and Ray starts "
             f"another. Retry then; there is nothing to recover.",
         )
+
+    def _other_version(self) -> ConfigurationError | None:
+        """Return the error for calls if members refuse this process for its version of the protocol or of Python."""
+        found = next((each for each in self.participant.links.refusals() if isinstance(each, OtherVersion)), None)
+        name = self.participant.boot.name
+        return None if found is None else ConfigurationError(f"This process cannot use the ensemble {name!r}: {found}")
 
     def kept(self, message: Kept) -> None:
         """Note that the leader has renewed a lease."""
@@ -128,6 +138,8 @@ class LeaderClient(ParticipantOwner):
 
     @override
     def tick(self, now_s: float) -> None:
+        if not self._replicas and (refusal := self._other_version()) is not None:
+            self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
         self.perform()
 

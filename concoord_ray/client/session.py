@@ -406,6 +406,13 @@ class RequestSender:
                     self.forget(*key)
                     self.endings.append(Failed(*key, self._no_leader(pending)))
 
+    def fail_unsent(self, error: ConcoordError) -> None:
+        """Fail the requests that no leader can have executed."""
+        for key, pending in list(self._pending.items()):
+            if not pending.may_have_run:
+                self.forget(*key)
+                self.endings.append(Failed(*key, error))
+
     # Retries while the leader is busy.
 
     def _refused(self, key: Key, now_s: float) -> None:

@@ -212,6 +212,10 @@ class WrongMember(ConcoordError):
         self.got = got
 
 
+class OtherVersion(ConfigurationError):
+    """The peer has another version of the protocol, or of Python. Trying again does not help."""
+
+
 class _HandshakeMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type"):
     """Base of the handshake's messages."""
 
@@ -438,12 +442,12 @@ def _refuse(reason: RefusalReason, own: PeerIdentity, protocol: int, python: str
 def _refusal_error(reason: RefusalReason, protocol: int, python: str) -> ConcoordError:
     """Return the error for ``reason``, the same on both sides; ``protocol`` and ``python`` are the peer's."""
     if reason is RefusalReason.PROTOCOL:
-        return ConfigurationError(
+        return OtherVersion(
             f"the peer speaks protocol version {protocol}, this process {PROTOCOL_VERSION}: "
             "install the same version of concoord_ray everywhere."
         )
     if reason is RefusalReason.PYTHON:
-        return ConfigurationError(
+        return OtherVersion(
             f"the peer runs Python {python[:16]!r}, this process {PYTHON_MINOR}: "
             "run the same minor version of Python in every process of the ensemble."
         )

@@ -111,6 +111,8 @@ class Dialer:
         self.connection: Connection | None = None
         self.address: Address | None = None
         self.expected = expected
+        #: The error with which the peer refused the last attempt; None after any other outcome.
+        self.refusal: ConcoordError | None = None
         self._identity = identity
         self._secret = checked_secret(secret)
         self._max_frame_bytes = max_frame_bytes
@@ -170,6 +172,7 @@ class Dialer:
         while True:
             lost = asyncio.Event()
             outcome = await self._attempt(address, expected, lost)
+            self.refusal = outcome.error if isinstance(outcome.error, (Unauthorized, ConfigurationError)) else None
             if outcome.connection is not None:
                 opened_s = loop.time()
                 await lost.wait()
@@ -254,9 +257,9 @@ class Dialer:
         level = logging.DEBUG if text == self._last_failure else level
         self._last_failure = text
         logger.log(level, "%s cannot connect to %s at %s: %s", self._identity, self.expected or "anyone", address, text)
-        if isinstance(error, (Unauthorized, ConfigurationError)):
+        if self.refusal is not None:
             if self._failed is not None:
-                self._failed(error)
+                self._failed(self.refusal)
             return _REFUSED_RETRY_S
         if isinstance(error, WrongMember) and self._mismatch is not None:
             self._mismatch(error.expected, error.got)
@@ -353,6 +356,10 @@ class Links(Handler):
         """Return the members of ``role`` that this process dials, with their addresses."""
         found = {member: dialer.address for member, dialer in self._dialers.items() if member.role is role}
         return {member: address for member, address in found.items() if address is not None}
+
+    def refusals(self) -> list[ConcoordError]:
+        """Return the errors of the dialed members that refuse this process, for its secret or its version."""
+        return [dialer.refusal for dialer in self._dialers.values() if dialer.refusal is not None]
 
     def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
         """Send a frame to a member. Returns False, with nothing sent, if it is not connected or too slow.

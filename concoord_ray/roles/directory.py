@@ -74,6 +74,10 @@ def gateway_index(node_id: str) -> int:
     return int.from_bytes(hashlib.blake2b(node_id.encode(), digest_size=6).digest(), "big")
 
 
+class MembersChanged(Exception):
+    """The ensemble has passed from one cluster to another. All members that a client knew are void."""
+
+
 class Discovery(Protocol):
     """Looks up the first view and the registries, for a process that has no connection to any member yet.
 
@@ -86,7 +90,10 @@ class Discovery(Protocol):
         """Wait until the view of epoch 0 is decided, and return it."""
 
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        """Return the registries that answer: by index, the current address and incarnation."""
+        """Return the registries that answer: by index, the current address and incarnation.
+
+        Raises MembersChanged, once, if they belong to another run than those that were last returned.
+        """
 
 
 class MemberReport(msgspec.Struct, frozen=True, array_like=True):

@@ -36,6 +36,7 @@ from concoord_ray.roles.directory import (
     Discovery,
     HostInfo,
     MemberReport,
+    MembersChanged,
     Report,
 )
 from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
@@ -359,6 +360,10 @@ class Participant(LinksOwner):
         """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
         try:
             found = await self._discovery.registries()
+        except MembersChanged:
+            self._forget_members()
+            await self._look_for_registries(own)
+            return
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
             return
@@ -371,6 +376,13 @@ class Participant(LinksOwner):
             if index not in own:
                 targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
         self.links.aim(Role.REGISTRY, targets)
+
+    def _forget_members(self) -> None:
+        """Disconnect from all members, and forget them. Gateways stay: they belong to their nodes."""
+        gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
+        self.links.aim(Role.REGISTRY, ())
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self.learn(self.me, Directory(gateways))
 
     async def _keep_ticking(self, interval_s: float) -> None:
         ticked_at_s = time.monotonic()
