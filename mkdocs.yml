@@ -15,7 +15,7 @@ plugins:
         python:
           options:
             extensions: [griffe_sphinx] # Reads the `#:` comments of attributes.
-            filters: ["!^_", "!^concoord_(?!ensemble|faults)", "!^object_id$"]
+            filters: ["!^_", "!^concoord_(?!ensemble|faults|local|call_once)", "!^object_id$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true
@@ -35,6 +35,7 @@ nav:
       - docs/objects.md
       - docs/locks.md
       - docs/time-and-watching.md
+      - docs/retried-tasks.md
       - docs/your-tests.md
       - docs/changing-code.md
       - docs/tools.md

@@ -16,12 +16,16 @@ from concoord_ray.aliases import AliasFinder
 
 _STUB = (pkgutil.get_data(__name__, "__init__.pyi") or b"").decode()
 #: The module of each public name.
-_MODULES = {name: module for module, name in re.findall(r"^from (\S+) import \(?\s*(\w+) as ", _STUB, re.MULTILINE)}
+_MODULES = {
+    name: module for module, name in re.findall(r"^from (\w+\.\S+) import \(?\s*(\w+) as ", _STUB, re.MULTILINE)
+}
 
 __all__ = sorted(_MODULES)  # noqa: PLE0605
 
 
 def __getattr__(name: str) -> Any:
+    if name == "testing":
+        return import_module(f"{__name__}.testing")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     found = getattr(import_module(_MODULES[name]), name)

@@ -34,6 +34,7 @@ from concoord_ray.errors import ConfigurationError as ConfigurationError
 from concoord_ray.errors import Diverged as Diverged
 from concoord_ray.errors import FrameTooLarge as FrameTooLarge
 from concoord_ray.errors import HistoryLost as HistoryLost
+from concoord_ray.errors import IdempotencyError as IdempotencyError
 from concoord_ray.errors import NoSuchObject as NoSuchObject
 from concoord_ray.errors import NotDeterministic as NotDeterministic
 from concoord_ray.errors import ObjectExists as ObjectExists
@@ -84,6 +85,8 @@ from concoord_ray.runtime.timer import Timer as Timer
 from concoord_ray.runtime.timer import call_later as call_later
 from concoord_ray.runtime.typed import Typed as Typed
 from concoord_ray.runtime.typed import method as method
+
+from . import testing as testing
 
 __all__: list[str]
 

@@ -106,6 +106,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Total size of the results that one process has not yet acknowledged. Each result counts 200 bytes extra.
     max_unacknowledged_bytes: int = 256 << 20
 
+    # Idempotency keys.
+    #: How long a key is kept after its first call. Time in which the ensemble is stopped does not count.
+    idempotency_ttl_s: float = 86_400.0
+    #: Keys of all objects together. Beyond this limit, calls with a new key fail with Overloaded.
+    max_idempotency_keys: int = 1_000_000
+    #: Total size of the results that are kept for keys. Beyond it the oldest results are dropped, but not their keys.
+    max_idempotency_bytes: int = 256 << 20
+
     # Not settings: limits that are fixed, or follow from the settings.
     #: Slots of the log that acceptors vote on at once.
     max_slots_in_flight: ClassVar[int] = 16

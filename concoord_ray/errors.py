@@ -81,6 +81,13 @@ class CallTimeout(ConcoordError, TimeoutError):
     """
 
 
+class IdempotencyError(ConcoordError):
+    """The idempotency key was used for another method or other arguments, or the method cannot have a key.
+
+    A retry fails in the same way. The call was not executed, unless the message says that its method began to wait.
+    """
+
+
 class HistoryLost(ConcoordError):
     """The changes that a watch needs next are not kept. Start a new watch, and read the object again."""
 
@@ -99,7 +106,8 @@ class FrameTooLarge(ConcoordError):
 class ResultTooLarge(FrameTooLarge):
     """The call **was executed**, and its changes stay, but its result is larger than ``max_frame_bytes``, and is lost.
 
-    A retry executes the method again.
+    A retry executes the method again, unless the call has an idempotency key. Such a retry also raises this error if
+    the result of the first call was dropped because of ``max_idempotency_bytes``.
     """
 
 

@@ -10,12 +10,24 @@ import pytest
 
 if TYPE_CHECKING:
     from concoord_ray.api.ensemble import Ensemble
-    from concoord_ray.testing import Faults, SharedEnsembles
+    from concoord_ray.testing import Faults, LocalEnsemble
+    from concoord_ray.testing.shared import SharedEnsembles
+
+
+@pytest.fixture
+def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
+    """An empty ensemble in the test's own process, without Ray. Its clock moves only by ``advance(seconds)``."""
+    from concoord_ray.testing import local  # noqa: PLC0415
+
+    if "concoord_ensemble" in request.fixturenames:
+        pytest.fail("concoord_local would hide the ensemble of concoord_ensemble or concoord_faults: use one of them.")
+    with local() as ensemble:
+        yield ensemble
 
 
 @pytest.fixture(scope="session")
 def _concoord_shared() -> Iterator[SharedEnsembles]:
-    from concoord_ray.testing import SharedEnsembles  # noqa: PLC0415
+    from concoord_ray.testing.shared import SharedEnsembles  # noqa: PLC0415
 
     with contextlib.closing(SharedEnsembles()) as shared:
         yield shared

@@ -14,7 +14,8 @@ ROOT = Path(__file__).parents[1]
 SHIPPED = {f"{cls.__module__}.{cls.__name__}": cls for cls in (getattr(objects, name) for name in objects.__all__)}
 #: What users meet without importing it from the top of the package.
 ALSO_PUBLIC = (
-    *("runtime.typed.Options", "config.Config", "testing.Faults"),
+    *("runtime.typed.Options", "config.Config", "testing.faults.Faults"),
+    *("testing.in_process.local", "testing.in_process.LocalEnsemble"),
     *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
     "protocol.reports.TimerFailure",
 )

@@ -36,7 +36,7 @@ from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, o
 from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
@@ -354,7 +354,8 @@ _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
     plan = attachment.plan
-    if _compared.get(cls) != plan.run_id and not is_forked() and (found := differing_libraries(plan, cls)):
+    has_ray = not is_forked() and attachment is not stand_in()
+    if _compared.get(cls) != plan.run_id and has_ray and (found := differing_libraries(plan, cls)):
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
             f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."

@@ -140,7 +140,7 @@ _RULES = (
         concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
         queue: SimpleQueue"""),
     Rule("does input or output", "do it in the caller, and pass the result as an argument", """
-        builtins: open input breakpoint; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
+        builtins: open input; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
         pathlib.Path: cwd exists glob home is_dir is_file iterdir mkdir open read_bytes read_text rename resolve rglob
         rmdir stat touch unlink write_bytes write_text; sqlite3: connect; urllib.request: urlopen urlretrieve;
@@ -190,6 +190,11 @@ def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
                     what = f"{path}.{name}()".removeprefix("builtins.")
                     found.setdefault(id(obj), (rule, what, float(most or "inf"), obj))
     return found
+
+
+def forget_bans() -> None:
+    """Look up the banned names again at the next check. Call this after replacing one of them, such as ``ray.get``."""
+    _bans.cache_clear()
 
 
 def _is_code(obj: Any) -> bool:

@@ -24,7 +24,7 @@ import ray
 
 from concoord_ray.api.handle import Handle
 from concoord_ray.cluster import environment, records
-from concoord_ray.cluster.attachment import ask, attachment_to, detach, is_forked
+from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     await_answer,
@@ -115,6 +115,7 @@ class Ensemble:
         changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. If
         several resizes run at once, the last one decides the size, and all of them wait for that size. Safe to repeat.
         """
+        check_has_members("resize()")
         return resize(self._plan, replicas, acceptors, timeout_s)
 
     def shutdown(self) -> None:
@@ -184,6 +185,8 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
     check_name(name)
+    if (local := stand_in()) is not None:
+        return Ensemble(local.plan)
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
@@ -277,7 +280,7 @@ def shutdown(name: str | None = None) -> None:
     Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` restarts the ensemble from
     that data. To remove the data, delete the directory ``<storage>/<name>`` on every node.
     """
-    if not ray.is_initialized():
+    if not ray.is_initialized() or stand_in() is not None:
         return
     name = or_default(name)
     detach(name)
@@ -292,6 +295,7 @@ def shutdown(name: str | None = None) -> None:
 
 def status(name: str | None = None) -> EnsembleStatus:
     """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
+    check_has_members("status()")
     name = or_default(name)
     plan = records.find_plan(name) if ray.is_initialized() else None
     if plan is None:

@@ -22,6 +22,7 @@ from concoord_ray.client import calls
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner
 from concoord_ray.client.client import Client
+from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment
 from concoord_ray.cluster.lifelines import Lifeline
@@ -29,7 +30,7 @@ from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import Placeholder, Reference, encode_arguments
 from concoord_ray.pickling.versions import pin
-from concoord_ray.protocol.commands import Call, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import method_help, signature_of
@@ -66,7 +67,7 @@ class Method(Generic[P, R]):
     class, also in processes without that class.
     """
 
-    __slots__ = ("_flags", "_handle", "_is_readonly", "_name", "_object_id", "_owner", "_timeout_s")
+    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_owner", "_timeout_s")
     __doc__ = _Doc(__doc__)
 
     def __init__(
@@ -76,12 +77,14 @@ class Method(Generic[P, R]):
         flags: int,
         timeout_s: float | None = None,
         owner: str | None = None,
+        key: str | None = None,
     ) -> None:
         self._handle = handle
         self._object_id = handle.concoord_reference()[1]
         self._name = name
         self._flags = flags
-        self._is_readonly = flags & _READONLY != 0
+        self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
+        self._key = key
         self._timeout_s = timeout_s
         #: The owner of this method's calls. If it is None, the thread or task that makes a call owns that call.
         self._owner = owner
@@ -110,8 +113,18 @@ class Method(Generic[P, R]):
         """Raise TypeError, because ``if handle.closed:`` would test the method, not its result, and always be true."""
         raise TypeError(f"{self!r} is a method: call it to get its value")
 
-    def options(self, *, timeout: float | None = None, **ray_options: Any) -> Method[P, R]:
-        """Return this method with a timeout: a call that has no reply after ``timeout`` seconds is cancelled.
+    def options(
+        self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
+    ) -> Method[P, R]:
+        """Return this method with a timeout or an idempotency key. An option that is None keeps its present value.
+
+        **With an** ``idempotency_key``, such as "order-17", a call counts once. The first call with that key on this
+        object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe.
+        A key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
+        IdempotencyError if its key was used for another method or other arguments. For a method that waits or takes
+        something, such as ``acquire``, ``options`` itself raises IdempotencyError.
+
+        **With a** ``timeout``, a call that has no reply after so many seconds is cancelled.
 
         When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
         unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
@@ -127,8 +140,11 @@ class Method(Generic[P, R]):
         options are accepted, or refused with what to write instead (ConfigurationError).
         """
         if ray_options:
-            check_options(f"{self._name}.options()", ray_options, ("name", "timeout"))
-        return type(self)(self._handle, self._name, self._flags, checked_timeout(timeout), self._owner)
+            check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
+        if idempotency_key is not None:
+            check_key(idempotency_key, self._name, self._flags)
+        timeout_s, key = checked_timeout(timeout) or self._timeout_s, idempotency_key or self._key
+        return type(self)(self._handle, self._name, self._flags, timeout_s, self._owner, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
@@ -136,7 +152,7 @@ class Method(Generic[P, R]):
 
     def of_caller(self) -> Method[P, R]:
         """Return this method with the current thread or task as the owner of all its calls, whoever makes them."""
-        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner())
+        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner(), self._key)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
@@ -196,7 +212,18 @@ class Method(Generic[P, R]):
         used: list[Any] = [self._handle]
         command = self._command(attachment.client, args, kwargs, used)
         call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s)
+        if values and self._key is not None:
+            return start_for_ref(attachment, call, values, used, functools.partial(self._key_of_values, args, kwargs))
         return start_for_ref(attachment, call, values, used)
+
+    def _key_of_values(self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]) -> CallKey:
+        """Return the key of a call once its refs have ``values``. A task that is run again has other refs."""
+
+        def fill(argument: Any) -> Any:
+            return values[argument.position] if isinstance(argument, Placeholder) else argument
+
+        named = {name: fill(argument) for name, argument in kwargs.items()}
+        return call_key(self._key or "", self._handle.concoord_info(), self._name, tuple(map(fill, args)), named)
 
     def _command(
         self,
@@ -213,7 +240,12 @@ class Method(Generic[P, R]):
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
+        if self._key is None:
+            return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
+        encoded, info = encode_arguments(args, kwargs, used), self._handle.concoord_info()
+        return Call(
+            self._object_id, self._name, owner, encoded, (), call_key(self._key, info, self._name, args, kwargs)
+        )
 
 
 class _GivingBack(Method[P, R]):

@@ -26,7 +26,7 @@ import ray
 
 from concoord_ray.api.ensemble import Ensemble, check_name, or_default, status
 from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.attachment import attachment_to, detach
+from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     MemberStatus,
@@ -75,6 +75,7 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
     Raises ConfigurationError, at once, if ``path`` cannot be written; QuorumLost if there is no leader; SnapshotFailed
     if the state contains something that cannot be pickled; CallTimeout if no replica returns its state in time.
     """
+    check_has_members("backup()")
     target, name = checked_target(path), or_default(name)
     until_s = time.monotonic() + timeout_s
     attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
@@ -113,6 +114,7 @@ def recover(
     ``source``, the state is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
     same machine finds it.
     """
+    check_has_members("recover()")
     check_name(name := or_default(name))
     if not ray.is_initialized():
         ray.init()

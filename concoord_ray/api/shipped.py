@@ -35,8 +35,8 @@ class _Given(Generic[R]):
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         return self._method.remote(*self._args, *args, **kwargs)
 
-    def options(self, *, timeout: float | None = None) -> _Given[R]:
-        return _Given(self._method.options(timeout=timeout), *self._args)
+    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> _Given[R]:
+        return _Given(self._method.options(timeout=timeout, idempotency_key=idempotency_key), *self._args)
 
 
 class MultiLock(ContextManager):

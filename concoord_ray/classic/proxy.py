@@ -23,12 +23,14 @@ from collections.abc import Callable, Container, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
 from concoord_ray.client.calls import current_owner, name_callers_by
 from concoord_ray.client.client import Client
+from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import Reference, encode, encode_arguments
 from concoord_ray.pickling.versions import pin
@@ -249,6 +251,21 @@ class Proxy(ObjectManager, Reference):
         self._concoord_ask(
             lambda target, client: client.call(Construct(target.info.object_id, current_owner(), arguments))
         )
+
+    def concoord_call_once(self, idempotency_key: str, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the method of this name with an idempotency key, and wait for its result. A retry is safe.
+
+        This is a proxy's form of ``handle.method.options(idempotency_key=...)(...)``, with the same rules and errors.
+        """
+
+        def call(target: _ProxiedObject, client: Client) -> Any:
+            flags = int(target.flags.get(method, MethodFlag.PLAIN))
+            check_key(idempotency_key, method, flags)
+            command = target.command(client, method, args, kwargs)
+            key = call_key(idempotency_key, target.info, method, args, kwargs)
+            return client.call(replace(command, key=key), flags=flags)
+
+        return self._concoord_ask(call)
 
     def _concoord_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a method and wait for its result. Raises what the method raised."""

@@ -353,7 +353,8 @@ class WaitFor:
             left_s = deadline.left_s()
             if left_s is not None and left_s <= 0:
                 break
-            wait(timeout=left_s)
+            if wait(timeout=left_s) is False:
+                return predicate()
             result = predicate()
         return result
 
@@ -374,7 +375,8 @@ class WaitFor:
             left_s = deadline.left_s()
             if left_s is not None and left_s <= 0:
                 break
-            await wait.aio(timeout=left_s)
+            if await wait.aio(timeout=left_s) is False:
+                return await _value(predicate)
             result = await _value(predicate)
         return result
 

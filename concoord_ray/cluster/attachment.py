@@ -18,6 +18,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,9 @@ _ASK_AGAIN_S = 0.5
 
 class Attachment:
     """This process's connection to one ensemble."""
+
+    #: Set only for ``testing.local()``: makes a call's ObjectRef without Ray, given a function to run at its end.
+    make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
 
     def __init__(
         self, plan: Plan, worker_id: bytes, inherited: Directory | None = None, inherited_node_id: str = ""
@@ -157,11 +161,37 @@ _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 _parents: list[Attachment] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
 _lock = threading.RLock()
+#: The attachments of the open ``testing.local()`` blocks. The last one takes the place of every ensemble.
+_stand_ins: list[Attachment] = []
+
+
+@contextlib.contextmanager
+def standing_in(attachment: Attachment) -> Iterator[None]:
+    """Let an attachment be the one to every ensemble, whatever its name, within the block."""
+    _stand_ins.append(attachment)
+    try:
+        yield
+    finally:
+        _stand_ins.remove(attachment)
+
+
+def stand_in() -> Attachment | None:
+    """Return the attachment of ``testing.local()``, or None outside of its block."""
+    return _stand_ins[-1] if _stand_ins else None
+
+
+def check_has_members(what: str) -> None:
+    """Raise ConfigurationError in a block of ``testing.local()``, where ``what`` would reach a real ensemble."""
+    if _stand_ins:
+        raise ConfigurationError(
+            f"{what} needs the members of a real ensemble, and this test has a local one. Use the fixture "
+            f"concoord_ensemble for it."
+        )
 
 
 def attachments() -> list[Attachment]:
     """Return all attachments of this process."""
-    return list(_attachments.values())
+    return [*_attachments.values(), *_stand_ins]
 
 
 def find_attachment(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment | None:
@@ -170,6 +200,8 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
     A known attachment to this ``ensemble`` and ``run_id`` is returned without asking GCS. Otherwise the result is for
     the ensemble that has the name now.
     """
+    if _stand_ins:
+        return _stand_ins[-1]
     known = _attachments.get(name)
     if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, run_id):
         return known
@@ -253,7 +285,7 @@ def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachm
         try:
             return attachment, attachment.client.call(question, readonly=readonly)
         except NoSuchObject:
-            if not attachment.client.is_gone:
+            if not attachment.client.is_gone or attachment in _stand_ins:
                 raise
 
 

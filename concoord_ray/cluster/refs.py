@@ -39,7 +39,7 @@ from concoord_ray.cluster.lifelines import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.values import encode
-from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag, Outcome
+from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.ray_private import OwnRefs, is_worker, on_end
@@ -63,9 +63,16 @@ _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
 #: ``_UNSEEN`` counts as unseen.
 _SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
 
+#: Returns a call's idempotency key, given the values of the refs among its arguments.
+KeyOfValues = Callable[[list[Any]], "CallKey | None"]
+
 
 def start_for_ref(
-    attachment: Attachment, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any]
+    attachment: Attachment,
+    call: PendingCall,
+    arguments: Sequence[ray.ObjectRef[Any]],
+    handles: list[Any],
+    key_of: KeyOfValues = lambda _: None,
 ) -> ray.ObjectRef[Any]:
     """Start a call, once the refs among its ``arguments`` have values, and return the ref for its result.
 
@@ -85,8 +92,11 @@ def start_for_ref(
     window.wait(call)
     try:
         window.enter(call)
+        made = None if attachment.make_ref is None else attachment.make_ref(call, finished)
         if arguments:
-            _begin_with_values(client, call, arguments, handles)
+            _begin_with_values(client, call, arguments, handles, key_of)
+        elif made is not None:
+            client.begin(call)
         elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and attachment.own_refs is not None:
             return _by_driver(attachment, attachment.own_refs, call, finished)
         elif client.run_briefly(call, wait_s) and _is_simple(call) and attachment.own_refs is not None:
@@ -94,7 +104,7 @@ def start_for_ref(
             finished()
             call.is_taken = True
             return ref
-        return _by_gateway(attachment, call, finished)
+        return _by_gateway(attachment, call, finished) if made is None else made
     except BaseException:
         if not (arguments and call.flags & GIVES_BACK):  # Such a release starts when it has its arguments.
             client.cancel(call)
@@ -193,7 +203,7 @@ def _is_unseen(error: BaseException | None) -> bool:
 
 
 def _begin_with_values(
-    client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any]
+    client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any], key_of: KeyOfValues
 ) -> None:
     """Start a call when the refs among its arguments have resolved. If one fails, the call fails with its error."""
     client.on_loop(client.tracker.set_timer, call)
@@ -202,12 +212,13 @@ def _begin_with_values(
 
     def begin() -> None:
         try:
-            values = tuple(encode(future.result(), handles) for future in futures)
+            results = [future.result() for future in futures]
+            values, key = tuple(encode(each, handles) for each in results), key_of(results)
         except BaseException as error:  # Whatever the task raised, or the pickling of its value.
             cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
             client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))
         else:
-            command = call.command = msgspec.structs.replace(cast("Call", call.command), values=values)
+            command = call.command = msgspec.structs.replace(cast("Call", call.command), values=values, key=key)
             if IN_TASK in command.owner:  # The task may have ended while there was no session to report that to.
                 client.tracker.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
             client.on_loop(client.tracker.begin, call)

@@ -134,6 +134,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.
         signal.signal(number, signal.SIG_IGN)
+    sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
     with contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaLink(socket_descriptor, marker_descriptor)

@@ -4,6 +4,7 @@ Each module imports only from those below it:
 
 - ``state_machine``: executes slots, and passes each command to its handler.
 - ``reads``: answers reads, which do not enter the log.
+- ``keyed_calls``: executes a call with an idempotency key once.
 - ``lifecycle``: creates, upgrades and deletes objects.
 - ``quarantine``: applies the verdicts on faulty user code.
 - ``freezing``: stops a group of objects from running any code, and lets it run again.

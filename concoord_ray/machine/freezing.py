@@ -75,7 +75,7 @@ def thaw_loaded(calls: Calls, group: Group) -> None:
 
 
 def adopt(calls: Calls, source: Calls, object_id: int) -> None:
-    """Replace an object's frozen group by a copy of its frozen group in another state machine.
+    """Replace an object's frozen group by a copy of its frozen group in another state machine, with its keys.
 
     The group may have more objects in ``source``. Raises SnapshotFailed if the group cannot be pickled, and ValueError
     if it would replace a group that is not frozen, or only some objects of a group. Nothing has changed then.
@@ -88,4 +88,5 @@ def adopt(calls: Calls, source: Calls, object_id: int) -> None:
             raise ValueError(f"the objects {list(theirs.objects)} cannot replace {list(mine.objects)}")
     group = snapshot.copy_of(theirs, source.state.objects, source)
     objects.replace_group(group)
+    calls.state.keys = calls.state.keys.with_keys_of(group.objects, source.state.keys)
     calls.state.note_holders([group])

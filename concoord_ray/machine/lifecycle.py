@@ -163,6 +163,7 @@ class Lifecycle:
         if deleted:
             self._quarantines.tidy()
             state.keepers.forget(deleted)
+            state.keys.forget(deleted)
             self._fail_waiters(deleted, "The object was deleted while this call waited in it.")
             self._calls.drop_alarms_of_deleted(len(deleted))
         return bool(deleted)

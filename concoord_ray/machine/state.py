@@ -22,6 +22,7 @@ from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.groups import Group, InboundReferences, Stub
+from concoord_ray.store.keys import KeyTable, UsedKey
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
 from concoord_ray.store.table import ObjectTable
 
@@ -112,6 +113,8 @@ class StoredState(_PlainState, kw_only=True):
     timers: list[tuple[int, TargetKey]] = []
     #: The grants of parked calls, each list with the session and seq of its call.
     grants: list[tuple[int, int, list[TargetKey]]] = []
+    #: The idempotency keys, the oldest first.
+    keys: list[UsedKey] = []
 
 
 class ReplicatedState(_PlainState, kw_only=True):
@@ -125,6 +128,7 @@ class ReplicatedState(_PlainState, kw_only=True):
     timers: Deadlines
     #: The grants of calls that have no answer yet, by session and seq.
     grants: dict[tuple[int, int], list[RevocableGrant]]
+    keys: KeyTable
 
     # Indexes and totals, which follow from the fields above and are not stored.
     #: The id of each session, by the nonce with which its client opened it.
@@ -172,6 +176,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             keepers=self.keepers.stored(),
             timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
             grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
+            keys=list(self.keys),
         )
 
     @classmethod
@@ -203,6 +208,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             keepers=keepers,
             timers=timers,
             grants={(session, seq): list(map(stub_of, keys)) for session, seq, keys in stored.grants},
+            keys=KeyTable(stored.keys),
             session_of_nonce={session.nonce: session.id for session in sessions.values()},
             n_parked=n_parked_in.total(),
             n_parked_in=n_parked_in,

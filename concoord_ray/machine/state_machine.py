@@ -23,6 +23,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
+from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.machine.reads import answer_read, uses_of_session
@@ -30,7 +31,7 @@ from concoord_ray.machine.reply_digests import reply_digest
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.values import MissingCode
+from concoord_ray.pickling.values import MissingCode, mentions_objects
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
@@ -106,6 +107,7 @@ class StateMachine:
         self._first_token = calls.state.last_token = generation << _GENERATION_SHIFT
         self._quarantines = quarantines = Quarantines(calls, self._scratch)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
+        self._keyed_calls = KeyedCalls(calls, config, self._finish)
         #: While all unacknowledged answers together are smaller than this, no session has too many.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
         #: The sessions whose calls are refused in this slot.
@@ -247,8 +249,9 @@ class StateMachine:
             found = digest(instance, budget=_DIGEST_NODES, seed=slot)
             objects.append(ObjectDigest(info.object_id, info.class_name, found))
         rest = (state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked, len(state.sessions))
-        replies = state.reply_digests.take()
-        report = DigestReport(slot, state.digest_slot, tuple(objects), replies, digest(rest, budget=100, seed=slot))
+        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
+        replies, of_rest = state.reply_digests.take(), digest((*rest, len(state.keys)), budget=100, seed=slot)
+        report = DigestReport(slot, state.digest_slot, tuple(objects), replies, of_rest)
         self.calls.applied.digests.append(report)
         state.digest_slot = slot
 
@@ -332,6 +335,8 @@ class StateMachine:
         calls = self.calls
         if session.id in self._crowded and not calls.state.objects.gives_back(command):
             return calls.refusal()
+        if command.key is not None:
+            return self._keyed_calls.call(session, seq, command, command.key)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id)
         return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
 
@@ -488,6 +493,12 @@ class StateMachine:
     def moved_to(self, ensemble: str) -> bytes:
         """Return a snapshot from which another ensemble can start: this state, without view and size."""
         state = self.state
+        old, new = state.ensemble.encode(), ensemble.encode()
+        for (
+            used
+        ) in state.keys:  # A handle in a result names its ensemble. Ids have one length, so the pickle is intact.
+            if used.outcome is not PLAIN and used.payload and mentions_objects(used.payload) and len(old) == len(new):
+                used.payload = used.payload.replace(old, new)
         state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
         return bytes(self.snapshot())
 

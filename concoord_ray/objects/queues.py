@@ -38,6 +38,7 @@ from concoord_ray.runtime.methods import (
     gives_back,
     readonly,
     takes,
+    undoable,
 )
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
@@ -155,7 +156,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return items
 
     @method
-    @blocking
+    @undoable
     def put_nowait(self, item: T) -> None:
         """Same as ``put(item, block=False)``."""
         self._offer((item,), 0.0)

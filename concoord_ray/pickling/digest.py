@@ -16,6 +16,8 @@ from itertools import chain, islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+from typing_extensions import override
+
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.introspection import identity, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -76,6 +78,16 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
         if is_out_of_memory(error):
             raise
         walk.tokens = [encode_plain(type_name(type(error)))]
+    return hashlib.blake2b(b"".join(walk.tokens), digest_size=16).digest()
+
+
+def exact_digest(value: Any, *, instead: Instead) -> bytes:
+    """Return a 16-byte hash of a whole value, however large. The order of a dict's items does not matter.
+
+    All else is as in ``digest``.
+    """
+    walk = _WholeWalk(0, instead)
+    walk.add(value, 1)
     return hashlib.blake2b(b"".join(walk.tokens), digest_size=16).digest()
 
 
@@ -316,6 +328,47 @@ class _Walk:
             del self.tokens[start:]
         self.tokens += sorted(added)
         return cost
+
+
+class _WholeWalk(_Walk):
+    """A walk that ignores its budget, and treats the items of a dict as a set."""
+
+    @override
+    def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
+        if kind.base == "numpy.ndarray" and value.dtype.kind in "biufc":  # Far quicker than item by item.
+            return [value.dtype.str, *value.shape, value.tobytes()]
+        return super()._state(value, kind, budget)
+
+    @override
+    def _sample(self, size: int, budget: int, cut: Callable[[int, int], Any]) -> Any:
+        return cut(0, size)
+
+    @override
+    def _add_plain(self, value: Any, budget: int) -> int:
+        self.tokens.append(_plain(value))
+        return 0
+
+    @override
+    def _add_entries(self, base: str, value: Any, budget: int) -> int:
+        if base in _SETS:
+            parts = sorted(self._joined(element) for element in _SETS[base].__iter__(value))
+        elif issubclass(type(value), dict) and base != "collections.OrderedDict":
+            parts = sorted(self._joined(key) + self._joined(item) for key, item in dict.items(value))
+        else:
+            measure, cut = _CONTAINERS[base]
+            parts = list(map(self._joined, cut(value, 0, measure(value))))
+        self.tokens += (encode_plain(len(parts)), *parts)
+        return 0
+
+    def _joined(self, value: Any) -> bytes:
+        """Return the bytes to hash for a value, instead of appending them to ``tokens``."""
+        if identity(type(value)) in PLAIN:
+            return _plain(value)
+        start = len(self.tokens)
+        self.add(value, 1)
+        joined = b"".join(self.tokens[start:])
+        del self.tokens[start:]
+        return joined
 
 
 # Choosing the objects to digest.

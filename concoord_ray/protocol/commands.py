@@ -157,6 +157,8 @@ class MethodFlag(IntFlag):
     TAKES = 128
     #: A property: a call returns its value.
     PROPERTY = 256
+    #: Has ``PARKS`` only so that cancelling its call can undo it.
+    NEVER_WAITS = 512
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -281,6 +283,14 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     object_id: int
 
 
+class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The idempotency key of a call."""
+
+    text: str
+    #: A hash of the call's arguments, which is the same for equal arguments in every process.
+    fingerprint: bytes
+
+
 @stored("Call")
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
@@ -293,6 +303,7 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     owner: str
     args: bytes
     values: tuple[bytes, ...] = ()
+    key: CallKey | None = None
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

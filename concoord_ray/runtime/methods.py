@@ -8,7 +8,7 @@ from functools import cached_property, partial, partialmethod
 from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, IdempotencyError
 from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
 from concoord_ray.protocol.tags import stored
 
@@ -21,6 +21,7 @@ _AWAITS_LOSS = "__concoord_awaits_loss__"
 _IN_CALLER = "__concoord_in_caller__"
 _GIVES_BACK = "__concoord_gives_back__"
 _TAKES = "__concoord_takes__"
+_NEVER_WAITS = "__concoord_never_waits__"
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -128,6 +129,15 @@ def takes(method: _F) -> _F:
     their refs are dropped, as calls of a Ray actor do.
     """
     setattr(method, _TAKES, True)
+    return blocking(method)
+
+
+def undoable(method: _F) -> _F:
+    """Mark a method that never waits, but that cancelling its call can undo, such as ``put_nowait``.
+
+    Unlike a blocking method it accepts an idempotency key. A call with a key cannot be undone.
+    """
+    setattr(method, _NEVER_WAITS, True)
     return blocking(method)
 
 
@@ -306,6 +316,8 @@ def method_flags(cls: type) -> dict[str, int]:
             flags |= MethodFlag.GIVES_BACK
         if getattr(attribute, _TAKES, False):
             flags |= MethodFlag.TAKES
+        if getattr(attribute, _NEVER_WAITS, False):
+            flags |= MethodFlag.NEVER_WAITS
         methods[name] = int(flags)
     for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
         if take in methods and give_back in methods:
@@ -316,6 +328,18 @@ def method_flags(cls: type) -> dict[str, int]:
         if each & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
             methods[name] = each & ~int(MethodFlag.PARKS)
     return methods
+
+
+def key_refusal(method: str, flags: int) -> IdempotencyError | None:
+    """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
+    if flags & MethodFlag.TAKES:
+        why = "it takes something for its caller, which a later caller with the same key would not hold"
+    elif flags & MethodFlag.PARKS and not flags & MethodFlag.NEVER_WAITS:
+        why = "it may wait, and its call ends when the caller does"
+    else:
+        return None
+    advice = "Use put_nowait" if method == "put" else "Call it without a key, and give the key to the call that follows"
+    return IdempotencyError(f"{method} cannot have an idempotency key: {why}. {advice}.")
 
 
 def check_names(cls: type, methods: Mapping[str, int]) -> None:

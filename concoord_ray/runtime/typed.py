@@ -94,8 +94,8 @@ class _AnyMethod(Protocol):
 
     def __get__(self, instance: object, owner: type | None = None) -> Self: ...
 
-    def options(self, *, timeout: float | None = None, **of_ray: Any) -> Self:
-        """Return this method with a ``timeout``: how many seconds its calls wait for their reply."""
+    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None, **of_ray: Any) -> Self:
+        """Return this method with a ``timeout`` in seconds, or an ``idempotency_key`` that makes a call count once."""
         ...
 
 

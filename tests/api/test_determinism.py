@@ -138,7 +138,7 @@ CALLS = """
     threading.Thread(target=print) threading.Timer(1,print) threading.Lock() threading.RLock() threading.Condition()
     threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
     concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.Event() asyncio.run(self) asyncio.sleep(1)
-    open("x") input() breakpoint() socket.socket() socket.gethostname() socket.create_connection(("x",1))
+    open("x") input() socket.socket() socket.gethostname() socket.create_connection(("x",1))
     subprocess.run(["x"]) urllib.request.urlopen("x") os.remove("x") os.listdir() os.path.exists("x") os.getpid()
     os.getenv("x") os.system("x") pathlib.Path.cwd()
     ray.get(self) ray.put(1) ray.wait([self]) concoord.get("x")

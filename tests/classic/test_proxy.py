@@ -21,7 +21,7 @@ from concoord_ray import objects
 from concoord_ray.classic import proxy
 from concoord_ray.classic.proxy import Proxy, connect
 from concoord_ray.classic.ticket import Endpoint
-from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
+from concoord_ray.errors import ConfigurationError, IdempotencyError, NoSuchObject, OutcomeUnknown
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ObjectInfo
 from tests.support.members import Members, members
@@ -322,3 +322,11 @@ def test_a_killed_clients_permit_is_released(session_ttl_s: float) -> None:
         holder.send_signal(signal.SIGKILL)
         assert waiting.result(PATIENCE_S) is True
         holder.communicate()
+
+
+def test_a_proxys_call_with_an_idempotency_key_counts_once() -> None:
+    with serving(objects.Counter) as served:
+        counter = Proxy(served.where)
+        assert [counter.concoord_call_once(key, "increment", 5) for key in "aab"] == [5, 5, 10]
+        with pytest.raises(IdempotencyError, match="other arguments"):
+            counter.concoord_call_once("a", "increment", 6)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -124,3 +125,20 @@ def test_the_plugin_imports_no_ray_until_it_is_used(drivers: Drivers, tmp_path: 
     )
     (tmp_path / "test_user.py").write_text(source)
     assert "1 passed" in drivers.process("-m", "pytest", cwd=tmp_path).finish()[-1]
+
+
+def test_a_call_with_a_key_counts_once_though_its_task_and_the_leader_die(concoord_faults: Faults) -> None:
+    @ray.remote(max_retries=1)
+    def pay(totals: Any, runs: concoord.Counter) -> Any:
+        update = totals.setdefault.options(idempotency_key="order-17")
+        stored = ray.get(update.remote("tags", ray.put(set("abcdef"))))
+        total = runs.increment.options(idempotency_key="order-17")(100)
+        if runs.increment() == 101:
+            os._exit(1)
+        return stored, total
+
+    totals, runs = concoord.Map[str, Any].remote(), concoord.Counter.remote()
+    assert ray.get(pay.remote(totals, runs), timeout=120) == (set("abcdef"), 100)
+    concoord_faults.kill_leader()
+    assert runs.increment.options(idempotency_key="order-17")(100) == 100
+    assert runs.getvalue() == 102

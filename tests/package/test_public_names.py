@@ -22,6 +22,7 @@ def test_the_public_names_are_those_that_type_checkers_see() -> None:
     stub = ast.parse(Path(concoord.__file__).with_suffix(".pyi").read_text())
     exported = [name.asname for each in stub.body if isinstance(each, ast.ImportFrom) for name in each.names]
     assert "Lock" in exported
+    exported.remove("testing")  # A module, which ``import *`` should not load.
     assert sorted(exported, key=str) == concoord.__all__
     assert all(getattr(concoord, name) is not None for name in concoord.__all__)
 

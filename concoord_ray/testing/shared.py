@@ -1,79 +1,23 @@
-"""Ensembles for users' tests, and faults to inject into them. ``pytest_plugin`` offers both as fixtures."""
+"""Real ensembles that the tests of one pytest process share."""
 
 from __future__ import annotations
 
 import contextlib
 import secrets
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import ray
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster import actors, records, settings
+from concoord_ray.cluster import records, settings
 from concoord_ray.cluster.attachment import attachment_to, detach
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.config import Config
-from concoord_ray.errors import CallTimeout, NoSuchObject
-from concoord_ray.paxos.messages import Role
+from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.commands import Delete, ListObjects
 
 _DEFAULT = settings.variable_of("ensemble")
-_PATIENCE_S = 120.0
-_POLL_S = 0.05
-
-
-class Faults:
-    """Injects faults into an ensemble.
-
-    Each ``kill_*`` method first waits until the ensemble is at full strength, so repeated kills never lose state.
-    """
-
-    def __init__(self, target: ensemble.Ensemble) -> None:
-        #: The ensemble that gets the faults.
-        self.ensemble = target
-
-    def kill_leader(self) -> MemberStatus:
-        """Kill the leader's process, and return its last status once it is dead. Ray restarts it as a follower."""
-        return self._kill(next(each for each in self.wait_ready().replicas if each.is_leader))
-
-    def kill_acceptor(self) -> MemberStatus:
-        """Kill an acceptor's process, and return its last status once it is dead. Ray restarts it with its votes."""
-        return self._kill(self.wait_ready().acceptors[0])
-
-    def expire_session(self, session: int | None = None) -> None:
-        """End a session, by default this process's. Pass ``lock.inspect().holders[0].session`` to end a holder's.
-
-        Everything that the session held is released, and its waiting calls raise SessionExpired. If no call is waiting,
-        the process's next call that is not read-only raises SessionExpired.
-        """
-        client = attachment_to(self.ensemble.name).client
-        client.wait_until_open(_PATIENCE_S)
-        ensemble.kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
-
-    def wait_ready(self) -> EnsembleStatus:
-        """Wait until the ensemble is at full strength, and return its status. Raises CallTimeout after two minutes."""
-        return self._wait_until(lambda status: status.is_ready)
-
-    def _kill(self, member: MemberStatus) -> MemberStatus:
-        def is_dead(status: EnsembleStatus) -> bool:
-            members = (*status.replicas, *status.acceptors)
-            return not any(each.alive and (each.node_id, each.pid) == (member.node_id, member.pid) for each in members)
-
-        name = attachment_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
-        ray.kill(actors.find_actor(name), no_restart=False)
-        self._wait_until(is_dead)
-        return member
-
-    def _wait_until(self, holds: Callable[[EnsembleStatus], bool]) -> EnsembleStatus:
-        until_s = time.monotonic() + _PATIENCE_S
-        while not holds(status := self.ensemble.status()):
-            if time.monotonic() > until_s:
-                raise CallTimeout(f"The ensemble has not settled within {_PATIENCE_S:.0f} s: {status}")
-            time.sleep(_POLL_S)
-        return status
 
 
 class SharedEnsembles:

@@ -1,0 +1,70 @@
+"""The caller's side of idempotency keys: check a key, and compute the fingerprint of a call's arguments.
+
+The pickles of equal arguments differ between processes, so the ensemble cannot compare them. It compares fingerprints
+instead. The caller computes these, so all replicas see the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from inspect import Parameter, Signature
+from typing import Any
+
+from concoord_ray.pickling.digest import exact_digest
+from concoord_ray.pickling.values import Reference
+from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
+from concoord_ray.runtime.methods import key_refusal
+from concoord_ray.runtime.signatures import method_help, signature_of
+
+_LONGEST_KEY_BYTES = 255
+
+
+def check_key(key: Any, method: str, flags: int) -> None:
+    """Raise TypeError or ValueError if ``key`` is not a valid key, and IdempotencyError if the method takes none."""
+    if not isinstance(key, str):
+        raise TypeError(f"idempotency_key={key!r}: give a string, such as 'order-17'; not a {type(key).__name__}")
+    if not 0 < len(key.encode()) <= _LONGEST_KEY_BYTES:
+        raise ValueError(f"idempotency_key={key[:80]!r}: give a string of 1 to {_LONGEST_KEY_BYTES} bytes in UTF-8")
+    if (error := key_refusal(method, flags)) is not None:
+        raise error
+
+
+def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
+    """Return the ``CallKey`` for a call of an object's method.
+
+    It does not matter whether an argument is given by position or by name, nor whether a plain default is spelled out.
+    """
+    signature = _signature(info.about.help.get(method), info.class_name, method)
+    arguments: Any = args, kwargs
+    if signature is not None:
+        with contextlib.suppress(TypeError):  # The method will refuse these arguments.
+            bound = signature.bind(*args, **kwargs).arguments
+            arguments = {
+                name: each for name, each in bound.items() if not _is_default(each, signature.parameters[name])
+            }
+    return CallKey(str.__str__(key), exact_digest(arguments, instead=_instead))
+
+
+@functools.lru_cache(maxsize=1024)
+def _signature(sent: Help | None, class_name: str, method: str) -> Signature | None:
+    """Return a method's signature. Shipped classes send no ``Help``, since every process can import them."""
+    if sent is None:
+        from concoord_ray import objects  # noqa: PLC0415  # A process that uses no keys need not load this.
+
+        sent = method_help(getattr(objects, class_name, object), (method,))[method]
+    return None if sent.parameters is None else signature_of(sent)
+
+
+def _is_default(value: Any, parameter: Parameter) -> bool:
+    return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
+
+
+def _instead(value: Any) -> list[Any] | None:
+    """Represent a handle by its object's id, and a class by its bare name.
+
+    The id of the ensemble changes in a recovery. The module of a class depends on how its file was started.
+    """
+    if isinstance(value, type):
+        return ["handle" if issubclass(value, Reference) else value.__name__]
+    return [value.concoord_reference()[1]] if isinstance(value, Reference) else None

@@ -1,0 +1,103 @@
+"""Execute the calls that have an idempotency key: the first call with a key runs, and later ones get its answer.
+
+A call with a key is answered in its own slot, and nothing can undo it afterwards. So a second call never finds the
+first one in progress, and the stored answer stays true.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.config import Config
+from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
+from concoord_ray.machine.calls import Calls
+from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
+from concoord_ray.runtime.methods import key_refusal
+from concoord_ray.store.keys import UsedKey
+from concoord_ray.store.sessions import Answer, Session
+from concoord_ray.store.table import raised, refuse
+
+#: Makes the answer from a method's result, given session, seq, object, method and result. None if it has one already.
+Finish = Callable[[Session, int, int, str, Any], "Answer | None"]
+
+
+class KeyedCalls:
+    """The handler of calls that have an idempotency key."""
+
+    def __init__(self, calls: Calls, config: Config, finish: Finish) -> None:
+        self._calls = calls
+        self._config = config
+        self._finish = finish
+
+    def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer:
+        """Return the answer that the key has. If the key is new, execute the call first.
+
+        A call that the ensemble refuses, for example during a quarantine, does not use up its key.
+        """
+        state, config = self._calls.state, self._config
+        state.keys.expire(state.time_ns, config.idempotency_ttl_s)
+        used = state.keys.find(command.object_id, key.text)
+        if used is not None:
+            return self._answer_again(used, command, key)
+        info = state.objects.info(command.object_id)
+        flags = None if info is None else info.methods.get(command.method)
+        if flags is None:  # There is no such object, or no such method, and the answer says so.
+            return self._read(session, seq, command)
+        if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
+            return refuse(error)
+        if len(state.keys) >= config.max_idempotency_keys:
+            text = (
+                f"The ensemble has {len(state.keys)} idempotency keys, and max_idempotency_keys is "
+                f"{config.max_idempotency_keys}. This call was not executed. Try again when older keys have expired; "
+                f"or start the ensemble with a larger limit, or a shorter idempotency_ttl_s."
+            )
+            return refuse(Overloaded(text))
+        answer = (self._read if flags & MethodFlag.READONLY else self._execute)(session, seq, command)
+        if answer.outcome is not REFUSED:
+            state.keys.add(
+                UsedKey(command.object_id, key.text, command.method, key.fingerprint, state.time_ns, *answer[:2])
+            )
+            state.keys.trim_results(config.max_idempotency_bytes)
+        return answer
+
+    def _answer_again(self, used: UsedKey, command: Call, key: CallKey) -> Answer:
+        if (used.method, used.fingerprint) != (command.method, key.fingerprint):
+            other = "with other arguments" if used.method == command.method else f"and not of {command.method}"
+            text = (
+                f"The idempotency key {key.text!r} was used on this object for a call of {used.method}, {other}. This "
+                f"call was not executed. Give each operation a key of its own, and repeat a call with equal arguments."
+            )
+            return refuse(IdempotencyError(text))
+        if used.payload is None:
+            text = (
+                f"The call of {used.method} with the idempotency key {key.text!r} was executed earlier, and is not "
+                f"executed again. But its result or exception is no longer kept: the results of all keys exceeded "
+                f"max_idempotency_bytes, which is {self._config.max_idempotency_bytes}. Look at the object instead."
+            )
+            return refuse(ResultTooLarge(text))
+        return Answer(used.outcome, used.payload)
+
+    def _read(self, session: Session, seq: int, command: Call) -> Answer:
+        """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result."""
+        objects = self._calls.state.objects
+        context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)
+        result = objects.call(context, command)
+        return result if type(result) is Answer else objects.result(command.object_id, result)
+
+    def _execute(self, session: Session, seq: int, command: Call) -> Answer:
+        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing."""
+        calls = self._calls
+        context = CallContext(calls, session.id, seq, command.owner, command.object_id)
+        result = calls.state.objects.call(context, command)
+        if seq in session.parked and type(result) is not Answer:
+            calls.withdraw((session.parked[seq],))
+            text = (
+                f"{command.method} began to wait, and a call with an idempotency key cannot wait. What the method did "
+                f"before that remains. Mark it with @concoord.blocking, and call it without a key."
+            )
+            result = raised(IdempotencyError(text))
+        answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
+        calls.state.grants.pop((session.id, seq), None)
+        return Answer(answer.outcome, answer.payload)

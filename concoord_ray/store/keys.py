@@ -1,0 +1,105 @@
+"""Idempotency keys: the answers of executed calls, by object and by a key that the caller has chosen.
+
+A session makes a call count once within one process. A key does the same across processes, for example for a Ray task
+that is run again.
+
+Invariants:
+
+- A key is forgotten only when its time is over, or its object is deleted. When the table is full, new keys are refused.
+- Which keys exist depends only on the log. A key expires by ensemble time, so it does not matter when ``expire`` runs.
+- Results are pickles, whose sizes differ between replicas. So the limit on bytes only drops results, and never decides
+  whether a call is executed.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+
+import msgspec
+
+from concoord_ray.protocol.commands import Outcome
+
+#: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.
+SMALL_RESULT_BYTES = 64
+
+
+class UsedKey(msgspec.Struct, array_like=True, eq=False, gc=False):
+    """The key of a call that was executed, and that call's answer."""
+
+    object_id: int
+    key: str
+    method: str
+    #: ``CallKey.fingerprint`` of the call.
+    fingerprint: bytes
+    #: The ensemble time of the call.
+    used_at_ns: int
+    outcome: Outcome
+    #: None if the result was dropped to make room for newer ones.
+    payload: bytes | None
+
+
+class KeyTable:
+    """The idempotency keys of all objects."""
+
+    def __init__(self, keys: Iterable[UsedKey] = ()) -> None:
+        self._by_object: dict[int, dict[str, UsedKey]] = {}
+        #: All keys, and those with a large result, the oldest first.
+        self._all: OrderedDict[UsedKey, None] = OrderedDict()
+        self._large: OrderedDict[UsedKey, int] = OrderedDict()
+        self._large_bytes = 0
+        for used in keys:
+            self.add(used)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def __iter__(self) -> Iterator[UsedKey]:
+        return iter(self._all)
+
+    def find(self, object_id: int, key: str) -> UsedKey | None:
+        """Return the record of a key, None if no call of that object has used the key."""
+        keys = self._by_object.get(object_id)
+        return None if keys is None else keys.get(key)
+
+    def add(self, used: UsedKey) -> None:
+        """Add a key. It must not be older than any key that the table has."""
+        self._by_object.setdefault(used.object_id, {})[used.key] = used
+        self._all[used] = None
+        if used.payload is not None and len(used.payload) > SMALL_RESULT_BYTES:
+            self._large[used] = len(used.payload)
+            self._large_bytes += len(used.payload)
+
+    def trim_results(self, limit_bytes: int) -> None:
+        """Drop the oldest large results until the rest fit into ``limit_bytes``. Their keys stay."""
+        while self._large_bytes > limit_bytes:
+            used, size_bytes = self._large.popitem(last=False)
+            used.payload = None
+            self._large_bytes -= size_bytes
+
+    def expire(self, now_ns: int, ttl_s: float) -> None:
+        """Forget the keys that are ``ttl_s`` old, or older."""
+        until_ns = now_ns - int(ttl_s * 1e9)
+        while (oldest := next(iter(self._all), None)) is not None and oldest.used_at_ns <= until_ns:
+            self._remove(oldest)
+
+    def forget(self, object_ids: Iterable[int]) -> None:
+        """Forget all keys of these objects."""
+        for object_id in object_ids:
+            for used in list(self._by_object.get(object_id, {}).values()):
+                self._remove(used)
+
+    def with_keys_of(self, object_ids: Iterable[int], source: KeyTable) -> KeyTable:
+        """Return a table in which these objects have the keys that they have in ``source``, instead of their own."""
+        replaced = set(object_ids)
+        keys = [used for used in self if used.object_id not in replaced]
+        keys += (used for used in source if used.object_id in replaced)
+        return KeyTable(sorted(keys, key=attrgetter("used_at_ns")))
+
+    def _remove(self, used: UsedKey) -> None:
+        keys = self._by_object[used.object_id]
+        del keys[used.key], self._all[used]
+        if not keys:
+            del self._by_object[used.object_id]
+        self._large_bytes -= self._large.pop(used, 0)

@@ -1,0 +1,12 @@
+"""Ensembles for users' tests. ``pytest_plugin`` offers them as fixtures.
+
+- ``in_process``: ``local()``, an ensemble inside the test's own process, without Ray.
+- ``replica``: the one replica of such an ensemble. ``refs``: the ObjectRefs of its calls.
+- ``shared``: real ensembles, which the tests of one pytest process share. Only this module needs pytest.
+- ``faults``: kills the members of a real ensemble.
+"""
+
+from concoord_ray.testing.faults import Faults
+from concoord_ray.testing.in_process import LocalEnsemble, local
+
+__all__ = ["Faults", "LocalEnsemble", "local"]

@@ -1,0 +1,139 @@
+"""A replica inside its client's process: the real state machine, with a log in which every entry is decided at once."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+
+from concoord_ray.client.client import Client
+from concoord_ray.errors import ConcoordError
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import Batch, Entry
+from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.roles.wire import WireMessage
+
+#: The replica, as its client knows it.
+LEADER = Member(Role.REPLICA, 0, 1)
+#: How often a thread that waits for the client's loop checks whether the client was closed.
+_POLL_S = 0.05
+
+
+class InProcessReplica:
+    """Executes the entries of one client, in place of its connections. Thread-safe: one thread executes at a time."""
+
+    def __init__(self, client: Client) -> None:
+        """Start the ``client``, and connect it to this replica."""
+        self.client = client
+        self.machine = StateMachine(client.boot.ensemble, client.boot.config)
+        #: Ensemble time. It moves only by ``step_towards``.
+        self.time_ns = 0
+        #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
+        self.began_ns = int(time.time()) * 10**9
+        #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
+        self.timer_errors, self.last_traceback = 0, ""
+        self._crowded: tuple[int, ...] = ()
+        #: It is notified after each slot.
+        self._executed = threading.Condition()
+        self._executing_thread: int | None = None
+        client.tracker.participant.send = self.receive  # type: ignore[method-assign]
+        client.start()
+        client.on_loop(client.tracker.connected, LEADER)
+        self.send(Leading())
+
+    @property
+    def is_executing_here(self) -> bool:
+        """Whether the calling thread is inside the state machine, for example at a debugger's prompt."""
+        return self._executing_thread == threading.get_ident()
+
+    def receive(self, to: Member, message: WireMessage) -> None:
+        """Handle a message of the client."""
+        if isinstance(message, Burst):
+            for each in message.messages:
+                self.receive(to, each)
+        elif isinstance(message, Request):
+            self.decide(message.entry)
+        elif isinstance(message, Read):
+            self.send(self.read(message.entry))
+        elif isinstance(message, KeepAlive):
+            self.send(Kept(message.session, message.sent_ns))
+
+    def send(self, *messages: WireMessage) -> None:
+        """Send messages to the client."""
+        self.client.on_loop(self.client.tracker.receive, LEADER, list(messages))
+
+    def settle(self) -> None:
+        """Wait until the client has sent all that it was given, and has handled the replies."""
+        client, is_settled = self.client, threading.Event()
+
+        def perform() -> None:
+            client.tracker.perform()
+            client.on_loop(is_settled.set)  # After the replies.
+
+        client.on_loop(perform)
+        while not (client.is_closed or is_settled.wait(_POLL_S)):
+            pass
+
+    def read(self, entry: Entry) -> Reply:
+        """Answer a read."""
+        with self._executing():
+            reply = self.machine.read(entry)
+        assert reply is not None, "every object is loaded, and every slot has a stamp"
+        return reply
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        """Execute a slot with these entries. Send its replies to the client, and return them.
+
+        Raises ConcoordError for a fault that would lead to a verdict. The client is closed then: the slot is half
+        executed, and there is no standby to go back to.
+        """
+        with self._executing():
+            batch = Batch(self.time_ns, self.began_ns + self.time_ns, entries, crowded=self._crowded)
+            try:
+                self.machine.apply_batch(self.machine.next_slot, batch)
+            except Exception as error:  # Such as a missing module, or timers that multiply.
+                self.client.on_loop(self.client.tracker.gone)
+                text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"
+                raise ConcoordError(text) from error
+            applied = self.machine.take_applied()
+            self._crowded = applied.crowded
+            self.timer_errors += applied.timer_errors
+            self.last_traceback = "".join(text for _, text in applied.tracebacks) or self.last_traceback
+            self.send(*applied.replies)
+            self._executed.notify_all()
+        return applied.replies
+
+    def step_towards(self, until_ns: int) -> None:
+        """Move the time to the next deadline, but not beyond ``until_ns``, and handle the deadlines that are due."""
+        with self._executing():
+            deadline_ns = self.machine.state.timers.next_deadline_ns()
+            self.time_ns = max(self.time_ns, until_ns if deadline_ns is None else min(deadline_ns, until_ns))
+            self.decide()
+
+    def restart(self) -> None:
+        """Replace the state machine by one that is restored from its snapshot. Raises SnapshotFailed."""
+        with self._executing():
+            restored = StateMachine(self.client.boot.ensemble, self.client.boot.config)
+            restored.restore(self.machine.snapshot())
+            for object_id, reason in restored.state.unreadable.items():
+                class_name = restored.objects.class_name(object_id)
+                text = f"{class_name}, object {object_id}, can be pickled, but not unpickled: {reason}"
+                raise SnapshotFailed(text, object_id, class_name)
+            self.machine = restored
+
+    def wait_until_parked(self, count: int, timeout_s: float) -> bool:
+        """Wait until ``count`` calls are parked. Return False after ``timeout_s``."""
+        with self._executed:
+            return self._executed.wait_for(lambda: self.machine.state.n_parked >= count, timeout_s)
+
+    @contextlib.contextmanager
+    def _executing(self) -> Iterator[None]:
+        with self._executed:
+            before, self._executing_thread = self._executing_thread, threading.get_ident()
+            try:
+                yield
+            finally:
+                self._executing_thread = before

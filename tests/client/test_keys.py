@@ -1,0 +1,130 @@
+"""Idempotency keys on handles, and which arguments count as equal."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import subprocess
+import sys
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.client.keys import call_key
+from concoord_ray.protocol.commands import ObjectInfo
+
+MAP = ObjectInfo(1, None, "Map", {})
+
+
+@dataclass(frozen=True)
+class Item:
+    name: str
+
+
+@concoord.replicated
+class Shop(concoord.Typed):
+    def __init__(self) -> None:
+        self.orders = 0
+
+    @concoord.method
+    def order(self, what: Any, count: int = 1, by: Any = None, gift: bool = False) -> int:
+        self.orders += 1
+        return self.orders
+
+    @concoord.method
+    @concoord.readonly
+    def total(self) -> int:
+        return self.orders
+
+
+def fingerprint(value: Any) -> bytes:
+    return call_key("a key", MAP, "set", ("k", value), {}).fingerprint
+
+
+def cycle() -> dict[str, Any]:
+    made: dict[str, Any] = {}
+    made["self"] = made
+    return made
+
+
+SHARED = ["x"]
+EQUAL = {
+    "order of a dict": ({"a": 1, "b": {"c": 2, "d": 3}}, {"b": {"d": 3, "c": 2}, "a": 1}),
+    "order of a set": ({0, 8, Item("a")}, {Item("a"), 8, 0}),
+    "shared or copied": ([SHARED, SHARED], [["x"], ["x"]]),
+    "layout of an array": (np.arange(6).reshape(2, 3), np.asfortranarray(np.arange(6).reshape(2, 3))),
+    "cycle": (cycle(), cycle()),
+}
+DIFFERENT = {
+    "end of a long list": ([*range(50_000), 1], [*range(50_000), 2]),
+    "end of a long text": ("x" * 100_000 + "a", "x" * 100_000 + "b"),
+    "item of an array": (np.zeros(50_000), np.concatenate([np.zeros(49_999), [1.0]])),
+    "pairs of a dict": ({"a": 1, "b": 2}, {"a": 2, "b": 1}),
+    "order of an OrderedDict": (OrderedDict(a=1, b=2), OrderedDict(b=2, a=1)),
+    "nesting": ([[1], 2], [[1, 2]]),
+    "type": (1, True),
+    "attribute": ({Item("a")}, {Item("b")}),
+    "date": (dt.date(2020, 1, 1), dt.date(2020, 1, 2)),
+}
+
+
+@pytest.mark.parametrize("case", EQUAL)
+def test_equal_arguments_have_one_fingerprint(case: str) -> None:
+    assert len(set(map(fingerprint, EQUAL[case]))) == 1
+
+
+@pytest.mark.parametrize("case", DIFFERENT)
+def test_different_arguments_have_different_fingerprints(case: str) -> None:
+    assert len(set(map(fingerprint, DIFFERENT[case]))) == 2
+
+
+def test_another_process_computes_the_same_fingerprint() -> None:
+    value = {"tags": set("abcdefgh"), "pairs": frozenset((each, 1) for each in "abcdefgh")}
+    program = (
+        "from concoord_ray.client.keys import call_key; from concoord_ray.protocol.commands import ObjectInfo;"
+        f"print(call_key('a key', ObjectInfo(1, None, 'Map', {{}}), 'set', ('k', {value!r}), {{}}).fingerprint.hex())"
+    )
+    assert (
+        subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60).strip()
+        == fingerprint(value).hex()
+    )
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_all_ways_to_call_and_to_pass_arguments_share_a_key() -> None:
+    shop, customer = Shop.options(name="shop").remote(), concoord.Map[str, str].remote({"likes": "tea"})
+    order = shop.order.options(idempotency_key="order-17")
+    assert order("tea", by=customer, gift=True) == 1
+    assert asyncio.run(order.aio(gift=True, what="tea", by=customer)) == 1
+    assert ray.get(order.options(timeout=60).remote("tea", 1, by=customer, gift=True)) == 1
+    assert ray.get(order.remote(customer.get.remote("likes"), by=customer, gift=True)) == 1
+    with pytest.raises(concoord.IdempotencyError, match=r"'order-17'.*other arguments"):
+        order("tea", by=shop, gift=True)
+    with pytest.raises(concoord.IdempotencyError, match="a call of order, and not of total"):
+        shop.total.options(idempotency_key="order-17")()
+    assert shop.total() == 1
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_release_and_a_read_accept_a_key() -> None:
+    permits = concoord.Semaphore.remote(0)
+    assert permits.value.options(idempotency_key="before")() == 0
+    for _ in range(2):
+        permits.release.options(idempotency_key="one more")()
+    assert (permits.value.options(idempotency_key="before")(), permits.value()) == (0, 1)
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_options_refuses_a_bad_key_and_a_method_that_waits() -> None:
+    jobs: Any = concoord.Queue.remote()
+    for key, error in ((17, TypeError), ("", ValueError), ("é" * 128, ValueError)):
+        with pytest.raises(error, match="idempotency_key"):
+            jobs.put_nowait.options(idempotency_key=key)
+    for method in (jobs.put, jobs.get_nowait, concoord.MultiLock(["a"]).acquire):
+        with pytest.raises(concoord.IdempotencyError, match="cannot have an idempotency key"):
+            method.options(idempotency_key="a")

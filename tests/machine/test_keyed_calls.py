@@ -1,0 +1,223 @@
+"""A call with an idempotency key is executed once, whichever session repeats it."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import IdempotencyError, Quarantined
+from concoord_ray.machine import freezing
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Counter, Lock, Queue
+from concoord_ray.pickling import values
+from concoord_ray.protocol.commands import Batch, Call, CallKey, Cancel, CloseSession, Delete, Resume, Verdict
+from concoord_ray.runtime.methods import readonly
+from concoord_ray.store.table import refuse
+from tests.machine.log import Client, Log, calling, error, refused, result
+from tests.machine.restored import AlwaysRestoredLog
+
+DAY_S = 86_400
+
+
+class Till:
+    def __init__(self) -> None:
+        self.calls = 0
+        self.lock = Lock()
+
+    def ring(self, size: int = 0) -> Any:
+        self.calls += 1
+        return "x" * size if size else self.calls
+
+    def fail(self) -> None:
+        self.calls += 1
+        raise KeyError(self.calls)
+
+    def enter(self) -> Any:
+        return self.lock.acquire()
+
+    def itself(self) -> Any:
+        return self
+
+    @readonly
+    def clock(self) -> int:
+        return time.perf_counter_ns()
+
+
+class LaterTill(Till):
+    def added(self) -> str:
+        return "added"
+
+
+def keyed(key: str, object_id: int, method: str, *args: Any) -> Call:
+    return replace(calling(object_id, method, *args), key=CallKey(key, repr(args).encode()))
+
+
+def limited(**settings: Any) -> Client:
+    log = Log()
+    log.machines = [StateMachine("here", Config(**settings)) for _ in range(2)]
+    return log.open()
+
+
+def test_later_calls_get_the_first_result_or_exception_after_its_session_has_ended() -> None:
+    log = AlwaysRestoredLog()
+    first, second = log.open(), log.open()
+    till = first.create(Till)
+    assert result(first.ask(keyed("a", till, "ring"))) == 1
+    assert error(first.ask(keyed("b", till, "fail"))).args == (2,)
+    first.send(CloseSession())
+    assert result(second.ask(keyed("a", till, "ring"))) == 1
+    assert error(second.ask(keyed("b", till, "fail"))).args == (2,)
+    assert second.call(till, "ring") == 3
+
+
+def test_two_first_calls_in_one_slot_are_executed_once() -> None:
+    log = Log()
+    one, two = log.open(), log.open()
+    call = keyed("a", one.create(Till), "ring")
+    assert list(map(result, log.decide(one.entry(call), two.entry(call)))) == [1, 1]
+
+
+def test_a_key_belongs_to_one_object_and_one_call() -> None:
+    client = AlwaysRestoredLog().open()
+    till, other = client.create(Till), client.create(Till)
+    client.ask(keyed("a", till, "ring"))
+    assert refused(client.ask(keyed("a", till, "fail"))) == "IdempotencyError"
+    assert refused(client.ask(keyed("a", till, "ring", 1))) == "IdempotencyError"
+    assert result(client.ask(keyed("a", other, "ring", 1))) == "x"
+    assert client.call(till, "ring") == 2
+
+
+def test_a_key_expires_a_day_after_its_first_call() -> None:
+    log = AlwaysRestoredLog()
+    client = log.open()
+    call = keyed("a", client.create(Till), "ring")
+    client.ask(call)
+    log.pass_time(DAY_S - 0.001)
+    assert result(client.ask(call)) == 1
+    log.pass_time(0.001)
+    assert result(client.ask(call)) == 2
+
+
+def test_expired_keys_are_freed_without_further_keys() -> None:
+    client = limited(digest_interval_slots=2)
+    client.ask(keyed("a", client.create(Till), "ring"))
+    for _ in range(2):
+        client.log.pass_time(DAY_S)
+    assert len(client.log.machines[0].state.keys) == 0
+
+
+def test_a_full_table_refuses_new_keys_until_some_expire_or_their_object_is_deleted() -> None:
+    client = limited(max_idempotency_keys=2, idempotency_ttl_s=10.0)
+    till, other = client.create(Till), client.create(Till)
+    client.ask(keyed("a", till, "ring"))
+    client.ask(keyed("a", other, "ring"))
+    assert refused(client.ask(keyed("b", till, "ring"))) == "Overloaded"
+    assert result(client.ask(keyed("a", till, "ring"))) == 1
+    client.ask(Delete(other))
+    assert refused(client.ask(keyed("a", other, "ring"))) == "NoSuchObject"
+    assert result(client.ask(keyed("b", till, "ring"))) == 2
+    assert refused(client.ask(keyed("c", till, "ring"))) == "Overloaded"
+    client.log.pass_time(10)
+    assert result(client.ask(keyed("c", till, "ring"))) == 3
+
+
+def test_the_limit_on_bytes_drops_the_oldest_large_results_but_no_key() -> None:
+    client = limited(max_idempotency_bytes=2500)
+    till = client.create(Till)
+    calls = [keyed("small", till, "ring"), *(keyed(key, till, "ring", 1000) for key in "abc")]
+    for call in calls:
+        client.ask(call)
+    small, oldest, *newer = map(client.ask, calls)
+    assert (result(small), refused(oldest)) == (1, "ResultTooLarge")
+    assert list(map(result, newer)) == ["x" * 1000] * 2
+    assert client.call(till, "ring") == 5
+
+
+@pytest.mark.parametrize(("cls", "method"), [(Lock, "acquire"), (Queue, "get_nowait"), (Queue, "join")])
+def test_a_method_that_waits_or_takes_refuses_a_key(cls: type, method: str) -> None:
+    client = Log().open()
+    assert refused(client.ask(keyed("a", client.create(cls), method))) == "IdempotencyError"
+
+
+def test_an_unmarked_method_that_begins_to_wait_leaves_its_queue() -> None:
+    log = AlwaysRestoredLog()
+    holder, client = log.open(), log.open()
+    till = holder.create(Till)
+    holder.call(till, "enter")
+    for _ in range(2):
+        assert type(error(client.ask(keyed("a", till, "enter")))) is IdempotencyError
+    assert log.machines[0].state.n_parked == 0
+
+
+def test_cancelling_an_executed_call_undoes_nothing() -> None:
+    client = Log().open()
+    jobs = client.create(Queue)
+    client.ask(keyed("a", jobs, "put_nowait", "job"))
+    client.ask(Cancel(client.seq))
+    assert client.call(jobs, "qsize") == 1
+    client.ask(keyed("a", jobs, "put_nowait", "job"))
+    assert client.call(jobs, "qsize") == 1
+
+
+def test_keys_outlive_an_upgrade_and_a_missing_method_uses_up_none() -> None:
+    client = AlwaysRestoredLog().open()
+    till = client.create(Till)
+    client.ask(keyed("a", till, "ring"))
+    assert type(error(client.ask(keyed("b", till, "added")))) is AttributeError
+    client.upgrade(till, LaterTill)
+    assert [result(client.ask(keyed(key, till, name))) for key, name in (("a", "ring"), ("b", "added"))] == [1, "added"]
+
+
+def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one() -> None:
+    log = Log()
+    client = log.open()
+    till = client.create(Till)
+    client.ask(keyed("a", till, "ring"))
+    for machine in log.machines:
+        freezing.freeze(machine.calls, till, refuse(Quarantined("frozen")))
+    assert result(client.ask(keyed("a", till, "ring"))) == 1
+    assert refused(client.ask(keyed("b", till, "ring"))) == "Quarantined"
+    for machine in log.machines:
+        freezing.thaw(machine.calls, till)
+    assert result(client.ask(keyed("b", till, "ring"))) == 2
+
+
+def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed() -> None:
+    log = Log()
+    client = log.open()
+    counter, machine = client.create(Counter), log.machines[0]
+    call, slot = keyed("a", counter, "increment"), machine.next_slot
+    verdict = Verdict((counter,), "increment", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
+    machine.apply_batch(slot, Batch(log.time_ns, log.time_ns, (client.entry(call),)), [verdict])
+    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), verdicts=(verdict,)))
+    later = client.entry(Resume(counter)), client.entry(call), client.entry(calling(counter, "increment"))
+    machine.apply_batch(slot + 2, Batch(log.time_ns, log.time_ns, later))
+    assert list(map(result, machine.take_applied().replies[-2:])) == [1, 2]
+
+
+def test_replicas_do_not_compare_the_result_of_a_readonly_method() -> None:
+    log = Log()
+    client = log.open()
+    call = keyed("a", client.create(Till), "clock")
+    batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)))
+    for machine in log.machines:
+        machine.apply_batch(machine.next_slot, batch)
+        first, second = map(result, machine.take_applied().replies)
+        assert first == second
+    assert log.machines[0].state.reply_digests == log.machines[1].state.reply_digests
+
+
+def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_to() -> None:
+    log = Log()
+    client = log.open()
+    till = client.create(Till)
+    client.ask(keyed("a", till, "itself"))
+    moved = StateMachine("anew")
+    moved.restore(log.machines[0].moved_to("anew"))
+    moved.apply_batch(moved.next_slot, Batch(log.time_ns, log.time_ns, (client.entry(keyed("a", till, "itself")),)))
+    payload = client.only(moved.take_applied().replies).payload
+    assert values.decode(payload, lambda ensemble, info: (ensemble, info.object_id)) == ("anew", till)
