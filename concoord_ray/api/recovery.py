@@ -72,8 +72,10 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
     The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
     include. The file is written completely or not at all, and has a checksum. Safe to repeat.
 
+    An object that cannot be pickled does not prevent the backup. A warning names it, and a recovery quarantines it.
+
     Raises ConfigurationError, at once, if ``path`` cannot be written; QuorumLost if there is no leader; SnapshotFailed
-    if the state contains something that cannot be pickled; CallTimeout if no replica returns its state in time.
+    if a replica cannot take a snapshot, as for lack of memory; CallTimeout if no replica returns its state in time.
     """
     check_has_members("backup()")
     target, name = checked_target(path), or_default(name)
@@ -89,9 +91,11 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
     reached = max(replica.applied_slot or 0 for replica in asked)
     plan = attachment_to(name).plan
     _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
-    slot = snapshot_header(data).next_slot
-    write_file(target, data, ensemble=plan.ensemble, slot=slot)
-    return slot
+    head = snapshot_header(data)
+    write_file(target, data, ensemble=plan.ensemble, slot=head.next_slot)
+    for gap in head.gaps:
+        logger.warning("the backup %s does not have the whole state of an object: %s", target, gap)
+    return head.next_slot
 
 
 def recover(

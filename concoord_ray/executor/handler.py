@@ -8,10 +8,11 @@ import traceback
 from collections.abc import Callable
 
 from concoord_ray.config import Config
+from concoord_ray.machine.freezing import is_frozen
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultKind, Verdict, decode_batch
+from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
 from concoord_ray.protocol.jobs import (
     PIECE_BYTES,
     Execute,
@@ -26,7 +27,7 @@ from concoord_ray.protocol.jobs import (
 )
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable
+from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.introspection import text_of
 
 #: A job ends early, after a whole slot, once it has taken this long. Its replies can then be sent, and a crash in a
@@ -90,20 +91,17 @@ class RequestHandler:
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
         machine = self.machine
-        omitted = [each.object_id for each in machine.quarantined if each.object_id in request.unsavable]
-        data = machine.snapshot(machine.state.stop_sign, omitted)
+        omitted = [*request.faults, *(each for each in request.earlier if is_frozen(machine.calls, each.objects[0]))]
+        data, faults = machine.save(machine.state.stop_sign, omitted)
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
-        respond(Saved(machine.next_slot, omitted))
+        respond(Saved(machine.next_slot, omitted, faults))
 
 
 def _fault_of(error: BaseException) -> Verdict:
     """Return the fault for an exception that has stopped the executor. It names the object to blame, if any."""
     if type(error) is CannotExecute:
         return error.fault
-    if type(error) is SnapshotFailed:
-        objects = (error.object_id,) if error.object_id else ()
-        return Verdict(objects, "__getstate__", str(error), kind=FaultKind.PICKLING)
     if type(error) is SnapshotUnusable:
         return Verdict((), "", str(error))
     at = MARKER.position()

@@ -77,8 +77,8 @@ def thaw_loaded(calls: Calls, group: Group) -> None:
 def adopt(calls: Calls, source: Calls, object_id: int) -> None:
     """Replace an object's frozen group by a copy of its frozen group in another state machine, with its keys.
 
-    The group may have more objects in ``source``. Raises SnapshotFailed if the group cannot be pickled, and ValueError
-    if it would replace a group that is not frozen, or only some objects of a group. Nothing has changed then.
+    The group may have more objects in ``source``. Raises ValueError if it would replace a group that is not frozen, or
+    only some objects of a group. Nothing has changed then.
     """
     objects, theirs = calls.state.objects, source.state.objects.group(object_id)
     if theirs is None or theirs.frozen is None or objects.record(object_id) is None:

@@ -44,7 +44,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.results import Applied
-from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.store.groups import owner_of
 from concoord_ray.store.sessions import Answer
@@ -231,17 +230,10 @@ class Quarantines:
         return self._calls.state.next_slot < incident
 
     def _snapshot(self, verdicts: Sequence[Verdict]) -> bytes:
-        """Take a snapshot without the objects that cannot be pickled."""
-        blamed = [(each, verdict) for verdict in verdicts for each in verdict.objects]
-        blamed += ((each, case.verdict) for each, case in self._state.cases.items())
-        omit = {each for each, verdict in blamed if verdict.kind is FaultKind.PICKLING}
-        while True:
-            try:
-                return bytes(snapshot.write(self._calls.state, self._calls, omit=omit))
-            except SnapshotFailed as error:
-                if error.object_id is None or error.object_id in omit:
-                    raise
-                omit.add(error.object_id)
+        """Take a snapshot without the objects whose pickling may crash or hang."""
+        blamed = [*verdicts, *(replace(case.verdict, objects=(each,)) for each, case in self._state.cases.items())]
+        omit = [each for each in blamed if each.kind is FaultKind.PICKLING and each.method != snapshot.REFUSED]
+        return bytes(snapshot.write(self._calls.state, self._calls, omit=omit).data)
 
     def _keep_call(self, involved: Sequence[int], verdict: Verdict) -> None:
         """Record a call that is kept for a later replay, and quarantine all objects that it involves.
@@ -399,6 +391,8 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
     calls = ""
     if verdict.keeps_calls:
         calls = " Its data and all answered calls are kept; if a library has changed, put back what is missing."
+    elif verdict.method == snapshot.REFUSED:
+        calls = " Snapshots have None in place of a value such as a generator, and an upgrade continues with that."
     elif verdict.answered_below:
         calls = (
             f" The leader changed meanwhile: if the last one answered calls of this object in slots {verdict.slot} to "

@@ -6,6 +6,9 @@ The core has the ``StoredState``, the objects' names, and the pickles of their c
 cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a snapshot checks
 that its bytes are intact.
 
+A group that cannot be pickled does not fail the snapshot. It is stored with a **gap**: with None in place of values
+such as generators, or else without data. A group with a gap is never loaded as it is, but an upgrade can start from it.
+
 From the first release on, every release reads the formats of all earlier ones. Fields with defaults may be added to the
 end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of the last format, and add files to
 ``tests/formats``.
@@ -14,18 +17,21 @@ end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of t
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from concoord_ray.machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import About, ObjectInfo, encode_message
+from concoord_ray.protocol.commands import About, FaultKind, ObjectInfo, Verdict, encode_message
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
+    SnapshotFailed,
     SnapshotHeader,
     SnapshotUnusable,
     encode_header,
@@ -40,6 +46,12 @@ from concoord_ray.store.groups import Deleted, Frozen, Group, Host, Record, Stub
 from concoord_ray.store.table import ObjectTable
 
 _CORE_LENGTH = struct.Struct(">Q")
+#: The header names at most this many gaps, and the reason for one is at most this long.
+_GAPS_IN_HEADER = 16
+_GAP_CHARACTERS = 1000
+#: ``Verdict.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
+REFUSED = "pickling"
+_T = TypeVar("_T")
 
 
 class _StoredObject(msgspec.Struct, array_like=True):
@@ -63,6 +75,7 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     frozen: Frozen | None
     until_search: int
     unreached: tuple[int, ...]
+    gap: str = ""
 
 
 #: What the objects of one class have in common: its name, the flags of its methods, and its description.
@@ -85,52 +98,69 @@ _decode_core = msgspec.msgpack.Decoder(_Core).decode
 # Writing.
 
 
-@without_collections()
-def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Collection[int] = ()) -> ChunkedBytes:
-    """Take a snapshot. Raises SnapshotFailed.
+class Written(NamedTuple):
+    """A snapshot, and one fault for each group that has got a gap in it and is not frozen."""
 
-    The data of a loaded group are left out if the id of one of its objects is in ``omit``.
-    """
+    data: ChunkedBytes
+    faults: list[Verdict]
+
+
+@without_collections()
+def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> Written:
+    """Take a snapshot. The loaded groups that ``omit`` blames are left out, without running their code."""
     table = state.objects
     draft = _Draft(table, host, omit)
     try:
         # The order matters: the state names the groups' targets, and the groups name interfaces and codes.
-        core = _Core(
-            state=state.to_stored(draft.target_key),
-            next_object=table.next_id,
-            waiting=table.may_be_ready(None),
-            groups=[draft.group(each) for each in table.groups()],
-            interfaces=draft.interfaces,
-            codes=draft.codes(table.library.codes.values()),
-        )
+        stored_state = state.to_stored(draft.target_key)
+        for group in table.groups():
+            draft.add(group)
+        codes = draft.codes(table.library.codes.values())
     finally:
         mark(0, "")
-    head, encoded = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra)), encode_message(core)
-    return ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *draft.pieces))
+    groups = list(map(draft.stored, draft.data))
+    core = _Core(
+        state=stored_state,
+        next_object=table.next_id,
+        waiting=table.may_be_ready(None),
+        groups=groups,
+        interfaces=draft.interfaces,
+        codes=codes,
+    )
+    gaps = tuple(islice(dict.fromkeys(each.gap for each in groups if each.gap), _GAPS_IN_HEADER))
+    head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps))
+    encoded, pieces = encode_message(core), (piece for data in draft.data.values() for piece in data.pieces)
+    faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
+    return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
 
 
 def copy_of(group: Group, table: ObjectTable, host: Host) -> Group:
-    """Return a frozen group as a snapshot would restore it, for another state machine. Raises SnapshotFailed."""
+    """Return a frozen group as a snapshot would restore it, for another state machine."""
     draft = _Draft(table, host, ())
-    stored = draft.group(group)
-    return _group(stored, ChunkedBytes(draft.pieces), draft.interfaces, Library(draft.codes(group.codes)))
+    draft.add(group)
+    library = Library(draft.codes(group.codes))
+    return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
 
 
 class _Draft:
     """A snapshot that is being written."""
 
-    def __init__(self, table: ObjectTable, host: Host, omit: Collection[int]) -> None:
+    def __init__(self, table: ObjectTable, host: Host, omit: Sequence[Verdict]) -> None:
         self._table = table
-        self._omit = frozenset(omit)
         self._writer = Writer(table.library, host)
         #: The targets of each group with their indexes, by identity.
         self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
+        self._frozen: dict[Group, Frozen] = {}
         self._interfaces: dict[tuple[str, int, int], int] = {}
-        #: For each code, one group that uses it. That group is blamed if the code cannot be pickled.
-        self._users: dict[Code, Group] = {}
+        #: For each code, the groups that use it. They all get a gap if the code cannot be pickled.
+        self._users: dict[Code, list[Group]] = {}
         self._instances: set[int] = set()
         self.interfaces: list[_Interface] = []
-        self.pieces: list[bytes] = []
+        self.data: dict[Group, ChunkedBytes] = {}
+        #: Why groups get a gap.
+        self.faults = {
+            group: fault for fault in omit if (group := table.group(fault.objects[0])) and group.data is None
+        }
 
     def target_key(self, target: Any) -> TargetKey:
         object_id = owner_of(target)
@@ -140,21 +170,42 @@ class _Draft:
         targets = self._targets.setdefault(group, {})  # Targets whose group is gone are restored as stubs.
         return object_id, targets.setdefault(identity(target), (len(targets), target))[0]
 
-    def group(self, group: Group) -> _StoredGroup:
-        frozen = None if group.frozen is None else group.frozen.replaced(self.target_key)
-        data, is_omitted = group.data, not self._omit.isdisjoint(group.objects)
-        if data is None:
+    def add(self, group: Group) -> None:
+        """Pickle a group's data."""
+        if group.frozen is not None:
+            self._frozen[group] = group.frozen.replaced(self.target_key)
+        data = group.data
+        if data is None and group not in self.faults:
             targets = [target for _, target in self._targets.get(group, {}).values()]
-            data = ChunkedBytes() if is_omitted else self._writer.write(group, targets)
-        self.pieces += data.pieces
-        for code in group.codes if data.pieces and not is_omitted else ():
-            self._users.setdefault(code, group)
+            data = self._as_far_as_possible(partial(self._writer.write, group, targets), [group])
+        self.data[group] = data or ChunkedBytes()
+        for code in group.codes if data else ():
+            self._users.setdefault(code, []).append(group)
+        self._instances.update(identity(record.instance) for record in group.objects.values())
+
+    def _as_far_as_possible(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
+        """Call a method of the writer, and again with ``drops`` if it fails. Returns None if that fails too."""
+        for drops in (False, True):
+            try:
+                return write(drops=drops)
+            except SnapshotFailed as error:
+                text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
+                for group in groups:
+                    blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
+                    self.faults.setdefault(group, Verdict((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
+        return None
+
+    def stored(self, group: Group) -> _StoredGroup:
+        """Describe a group that was added. Call this after ``codes``."""
         objects = [self._object(each.info) for each in group.deleted.values()]
-        for record in group.objects.values():
-            objects.append(self._object(record.info, record.code.id, record.history, record.timer_failure))
-            self._instances.add(identity(record.instance))
-        codes = [code.id for code in group.codes]
-        return _StoredGroup(objects, codes, group.installed, len(data), frozen, group.until_search, group.unreached)
+        objects += (
+            self._object(each.info, each.code.id, each.history, each.timer_failure) for each in group.objects.values()
+        )
+        codes, frozen, size_bytes = [code.id for code in group.codes], self._frozen.get(group), len(self.data[group])
+        gap = group.gap or str(self.faults.get(group, ""))
+        return _StoredGroup(
+            objects, codes, group.installed, size_bytes, frozen, group.until_search, group.unreached, gap
+        )
 
     def _object(self, info: ObjectInfo, *more: Any) -> _StoredObject:
         key = info.class_name, identity(info.methods), identity(info.about)
@@ -164,11 +215,20 @@ class _Draft:
         return _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
+        """Pickle code. Call this after all groups were added."""
+        return [self._code(code, self._users[code]) if code in self._users else code.stored for code in codes]
+
+    def _code(self, code: Code, users: list[Group]) -> StoredCode:
         def is_of_group(obj: Any) -> bool:
             return identity(obj) in self._instances or issubclass(type(obj), Primitive)
 
-        users, write = self._users, self._writer.write_code
-        return [write(code, users[code], is_of_group) if code in users else code.stored for code in codes]
+        loaded = [group for group in users if group.data is None]
+        stored = self._as_far_as_possible(
+            partial(self._writer.write_code, code, (loaded or users)[0], is_of_group), loaded
+        )
+        if stored is None:  # The data may refer to variables that the code, as it was last stored, does not have.
+            self.data.update((group, ChunkedBytes()) for group in loaded)
+        return stored or code.stored
 
 
 # Reading.
@@ -204,7 +264,7 @@ def read(data: bytes | ChunkedBytes, ensemble: str, host: Host) -> ReplicatedSta
 def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
     codes = tuple(library.codes[code_id] for code_id in stored.codes)
     frozen = None if stored.frozen is None else stored.frozen.replaced(lambda target: Stub(*target))
-    group = Group({}, {}, codes, stored.installed, data, frozen, stored.until_search, stored.unreached)
+    group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
         info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version)

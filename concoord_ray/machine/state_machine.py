@@ -71,7 +71,7 @@ from concoord_ray.protocol.marker import MARKER, Marker, mark
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Owner
 from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest
-from concoord_ray.protocol.snapshots import header
+from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
@@ -462,13 +462,19 @@ class StateMachine:
 
     # Snapshots.
 
-    def snapshot(self, extra: bytes = b"", omit: Collection[int] = ()) -> ChunkedBytes:
+    def save(self, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> snapshot.Written:
         """Return a snapshot of the state, for ``restore``, with ``extra`` in its header. Call it between two slots.
 
-        Loaded groups with an object in ``omit`` are written without their data. Raises SnapshotFailed, which names an
-        object, if another group contains something that cannot be pickled.
+        A group that cannot be pickled, or that a fault in ``omit`` blames, has a gap in the snapshot.
         """
         return snapshot.write(self.state, self.calls, extra, omit)
+
+    def snapshot(self, extra: bytes = b"") -> ChunkedBytes:
+        """Return the data of ``save``. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
+        data, faults = self.save(extra)
+        if faults:
+            raise SnapshotFailed(str(faults[0]), faults[0].objects[0])
+        return data
 
     def restore(self, data: bytes | ChunkedBytes, skip: Collection[int] = (), *, load: bool = True) -> None:
         """Replace the state by a snapshot of the same ensemble, as if every slot below it had been executed here.

@@ -94,6 +94,27 @@ class StatePickler(CodePickler):
         return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
 
 
+class DroppingPickler(StatePickler):
+    """Writes None in place of each value that has no data to pickle, such as a generator, a file or a thread's lock.
+
+    Any other error is raised as usual. This class must come first among the bases of a pickler.
+    """
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        try:
+            reduced = super().reducer_override(obj)
+            if reduced is not NotImplemented or issubclass(kind, (type, FunctionType)):
+                return reduced
+            reducer = self.dispatch_table.get(kind)
+            return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
+        except TypeError as error:
+            if kind.__module__ in ("builtins", "_io") or "cannot pickle" in summary_of(error):
+                return type(None), ()
+            raise
+
+
 def named(info: ObjectInfo) -> str:
     """Return the class, id and name of an object, for errors."""
     return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
@@ -106,13 +127,10 @@ def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> Snap
     for info, instance in objects:
         fault = fault_of(instance, others)
         if fault is not None:
-            text = (
-                f"No snapshot because of {named(info)}: {fault.text}{where}. Change that, or delete the object: "
-                f"without a snapshot a replica that is lost may not come back."
-            )
+            text = f"Pickling has failed because of {named(info)}: {fault.text}{where}"
             return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
     info = objects[0][0]
-    text = f"No snapshot because of {named(info)}: {summary_of(error)}{where}"
+    text = f"Pickling has failed because of {named(info)}: {summary_of(error)}{where}"
     return SnapshotFailed(text, info.object_id, info.class_name)
 
 

@@ -44,7 +44,8 @@ Reads and time:
 Snapshots:
 
 - R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock
-  of two conditions. Each group can be loaded, or fail, alone. Sessions, timers and code are stored apart from groups.
+  of two conditions. Each group can be saved and loaded, or fail, alone. Sessions, timers and code are stored apart from
+  groups. A group that cannot be pickled is quarantined, and from then on snapshots count although they lack part of it.
 - R15. Followers take the regular snapshots. The leader takes them too only while it has fewer than two followers.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that
   differs from a majority of all replicas restores a snapshot from that majority. If no majority agrees, the objects

@@ -63,16 +63,22 @@ class Restore(_JobMessage, tag=6):
 
 
 class Save(_JobMessage, tag=7):
-    """Take a snapshot. Leave out the data of each object that is both ``unsavable`` and quarantined."""
+    """Take a snapshot. Leave out the groups whose pickling has crashed or hung."""
 
-    unsavable: list[int]
+    #: The faults of the attempts at this snapshot so far.
+    faults: list[Verdict]
+    #: The faults of earlier snapshots. Their groups are tried again unless they are frozen.
+    earlier: list[Verdict]
 
 
 class Saved(_JobMessage, tag=8):
     """The response to ``Save``, after its pieces."""
 
     slot: int
-    omitted: list[int]
+    #: Those faults of the request whose groups were left out.
+    omitted: list[Verdict]
+    #: One for each group that has a gap, and has yet to be quarantined.
+    faults: list[Verdict]
 
 
 class RequestFailed(_JobMessage, tag=9):

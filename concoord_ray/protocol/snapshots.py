@@ -16,7 +16,7 @@ from concoord_ray.protocol.commands import encode_message
 
 
 class SnapshotFailed(ConcoordError):
-    """The state contains a value that cannot be pickled. Nothing is lost, but the log cannot be shortened.
+    """A snapshot could not be taken, or an object that is to be upgraded could not be pickled. Nothing has changed.
 
     ``object_id`` is the object that contains the value, or None if that was not found.
     """
@@ -54,6 +54,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     extra: bytes = b""
     #: The Python version that took it.
     python: tuple[int, int] = sys.version_info[:2]
+    #: For the first few groups whose data are incomplete, the reason. It names an object.
+    gaps: tuple[str, ...] = ()
 
 
 _decode_header = msgspec.msgpack.Decoder(SnapshotHeader).decode

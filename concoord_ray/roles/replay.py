@@ -66,7 +66,6 @@ class _Replay:
         #: The end of the log, with the verdicts that this replay has added.
         self._next_slot = saved.next_slot
         self._is_saving = False
-        self._unsavable: set[int] = set()
 
     def begin(self) -> None:
         saved = self._saved
@@ -95,24 +94,22 @@ class _Replay:
             return fault
         return replace(fault, answered_below=saved.next_slot, keeps_calls=True)
 
-    def _add(self, verdict: Verdict) -> None:
+    def _add(self, *verdicts: Verdict) -> None:
         self._next_slot += 1
-        self.supervisor.execute([Decided(self._next_slot - 1, value_with((verdict,)))], [])
+        self.supervisor.execute([Decided(self._next_slot - 1, value_with(verdicts))], [])
 
     def _executed(self, applied: Applied | None, _: list[Reply | Reading]) -> None:
         if applied is not None:
             self.applied_slot = applied.next_slot
 
-    def _taken(self, taken: Snapshot | SnapshotFailed, fault: Verdict | None) -> None:
-        if isinstance(taken, Snapshot):
-            self.result.set_result(taken.data)
-        elif not taken.object_id or taken.object_id in self._unsavable:
+    def _taken(self, taken: Snapshot | SnapshotFailed) -> None:
+        if isinstance(taken, SnapshotFailed):
             self._fail(taken)
+        elif not taken.faults:
+            self.result.set_result(taken.data)
         else:
             self._is_saving = False
-            self._unsavable.add(taken.object_id)
-            fault = fault or Verdict((taken.object_id,), "__getstate__", f"failed: {taken}", kind=FaultKind.PICKLING)
-            self._add(replace(fault, slot=self._next_slot, entry=BEFORE_ENTRIES))
+            self._add(*(replace(each, slot=self._next_slot, entry=BEFORE_ENTRIES) for each in taken.faults))
 
     def _fail(self, error: BaseException) -> None:
         if not self.result.done():

@@ -26,11 +26,11 @@ from concoord_ray.disk.scratch import ScratchSnapshots
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
-from concoord_ray.paxos.log import Learner, is_long
+from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import NOOP, FaultKind, Reading, Verdict
+from concoord_ray.protocol.commands import NOOP, Reading, Verdict
 from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
@@ -84,8 +84,10 @@ class ReplicaRole(ParticipantOwner):
         self._is_taking_snapshot = False
         #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
-        #: After a failed snapshot, the next attempt waits until then: the state must change first.
+        #: After a failed snapshot, the next attempt waits until then: the state must change first, as by a verdict.
         self._snapshot_not_before_s = 0.0
+        #: All verdicts that were executed are below this slot.
+        self._verdict_slot = 0
         self._was_leader = False
         #: Whether the directory lists another process with this replica's index. Peers then do not connect to this
         #: process, so it stays passive.
@@ -414,14 +416,15 @@ class ReplicaRole(ParticipantOwner):
         is_due = self._snapshot_store.schedule.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
 
-    def _snapshot_taken(self, taken: Snapshot | SnapshotFailed, fault: Verdict | None) -> None:
+    def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
         self._is_taking_snapshot = False
         if self._service is not None and self._service.state.is_wrong:  # Requests wait for the right state.
             self._perform()
             return
         if isinstance(taken, SnapshotFailed):
-            self._snapshot_not_before_s = time.monotonic() + SNAPSHOT_RETRY_S
-            self._snapshot_failed(taken, fault)
+            self._snapshot_failed(str(taken), ())
+        elif taken.faults and taken.slot >= self._verdict_slot:  # Otherwise the next attempt may succeed at once.
+            self._snapshot_failed(str(taken.faults[0]), taken.faults)
         waiting, self._snapshot_requests = self._snapshot_requests, []
         for slot, asked in waiting:
             if asked.done():
@@ -432,7 +435,7 @@ class ReplicaRole(ParticipantOwner):
                 asked.set_result(taken.data)
             else:
                 self._snapshot_requests.append((slot, asked))
-        if self._service is not None and isinstance(taken, Snapshot):
+        if self._service is not None and isinstance(taken, Snapshot) and not taken.faults:
             self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
             is_eager = self._service.replica.truncation.is_eager
@@ -440,25 +443,16 @@ class ReplicaRole(ParticipantOwner):
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
-    def _snapshot_failed(self, error: SnapshotFailed, fault: Verdict | None) -> None:
-        """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way.
-
-        Ask the leader to quarantine the object at fault if its pickling crashed or hung, or if the ensemble cannot go
-        on without a snapshot: because the log is filling up, or because the next view change waits for one.
-        """
+    def _snapshot_failed(self, failure: str, faults: Sequence[Verdict]) -> None:
+        """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way."""
         service, now_s = self._service, time.monotonic()
         if service is None:
             return
-        if str(error) != service.state.trials.failure:
-            logger.warning("%s: %s", self.participant.me, error)
-        service.state.failed(str(error), now_s)
-        replica = service.replica
-        blocks_views = replica.truncation.durable_below(replica.view) < replica.view.first_slot
-        if fault is None and error.object_id and (blocks_views or is_long(replica.learner.log_bytes, self._config)):
-            cause = f"has failed until {'the members changed' if blocks_views else 'the log was half full'}: {error}"
-            fault = Verdict((error.object_id,), "__getstate__", cause, kind=FaultKind.PICKLING)
-        if fault is not None:
-            service.state.tell_leader(fault, now_s)
+        if failure != service.state.trials.failure:
+            logger.warning("%s: %s", self.participant.me, failure)
+        self._snapshot_not_before_s = now_s + SNAPSHOT_RETRY_S
+        service.state.failed(failure, faults, now_s)
+        if faults:
             self._snapshot_store.preserve()
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
@@ -471,6 +465,7 @@ class ReplicaRole(ParticipantOwner):
             self._is_alarm_next = applied.is_alarm_next
             self._wake_for_alarm(service)
             if applied.verdicts:
+                self._snapshot_not_before_s, self._verdict_slot = 0.0, applied.next_slot
                 self._snapshot_store.schedule.wanted_slot = applied.next_slot
         for reply in reads:
             service.answer(reply)

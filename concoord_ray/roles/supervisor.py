@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
+from msgspec.structs import replace
+
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultKind, Reading, Verdict, decode_outline, has_raised
@@ -61,8 +63,8 @@ _OWN_TIMEOUT_S = 30.0
 #: The replica gives up after so many deaths in one slot that no user code is to blame for.
 _UNEXPLAINED_DEATHS = 8
 
-#: A function that is called with a snapshot or an error, and with the fault if user code has crashed or hung.
-Taken = Callable[["Snapshot | SnapshotFailed", "Verdict | None"], None]
+#: A function that is called with a snapshot, or with an error that no object is to blame for.
+Taken = Callable[["Snapshot | SnapshotFailed"], None]
 
 
 class _Watchdog:
@@ -131,39 +133,38 @@ class _Snapshots:
         self.process: ExecutorLink | None = None
         self.watchdog = _Watchdog(timeout_s)
         self._data = ChunkedBytes()
-        #: The objects that have made a snapshot fail. Once they are quarantined, later snapshots leave their data out.
-        self._unsavable: list[int] = []
+        #: The crashes and hangs of the attempts at this snapshot, and of earlier snapshots (``Save``).
+        self._faults: list[Verdict] = []
+        self._earlier: list[Verdict] = []
 
     def begin(self, process: ExecutorLink) -> None:
         """Ask ``process``, a fork of the executor, to take the snapshot."""
         self.process = process
         self.watchdog.reset()
-        process.send(Save(self._unsavable))
+        process.send(Save(self._faults, self._earlier))
 
     def receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
         """Handle a response of the forked process. ``response`` is None if that process has died or hangs."""
         if type(response) is Piece:
             self._data.write(response.data)
         elif type(response) is Saved:
-            self._unsavable = response.omitted
+            self._earlier = response.omitted
             self.watchdog.forgive()
-            self.end(Snapshot(response.slot, self._data))
-        elif type(response) is RequestFailed:
-            self.end(SnapshotFailed(response.fault.cause, min(response.fault.objects, default=None)))
-        elif (fault := self.watchdog.blame(process)) is not None:
-            text = f"No snapshot because {fault.method} of object {fault.objects[0]} {fault.cause}."
-            self.end(SnapshotFailed(text, fault.objects[0]), fault)
-        else:
+            self.end(Snapshot(response.slot, self._data, response.faults))
+        elif (fault := response.fault if type(response) is RequestFailed else self.watchdog.blame(process)) is None:
+            self.abandon()
+        elif not fault.objects or any(each.objects == fault.objects for each in self._faults):
+            self.end(SnapshotFailed(f"No snapshot could be taken: {fault.cause}"))
+        else:  # The next attempt leaves this group out.
+            self._faults.append(replace(fault, kind=FaultKind.PICKLING))
             self.abandon()
 
-    def end(self, result: Snapshot | SnapshotFailed, fault: Verdict | None = None) -> None:
+    def end(self, result: Snapshot | SnapshotFailed) -> None:
         """End the forked process, and pass the snapshot or the error to the ``taken`` callback."""
-        if isinstance(result, SnapshotFailed) and result.object_id:
-            self._unsavable = sorted({*self._unsavable, result.object_id})
-        taken, self.taken = self.taken, None
+        taken, self.taken, self._faults = self.taken, None, []
         self.abandon()
         if taken is not None:
-            taken(result, fault)
+            taken(result)
 
     def abandon(self) -> None:
         """Kill the forked process. If the snapshot is still wanted, a new fork will take it."""
@@ -466,13 +467,13 @@ class Supervisor:
             raise RuntimeError("the executor process and its standby have both died")
         self._next_slot = self._standby_slot
 
-    def _reload(self, taken: Snapshot | SnapshotFailed, _: Verdict | None) -> None:
+    def _reload(self, taken: Snapshot | SnapshotFailed) -> None:
         """Restore the snapshot in a new executor process, because the former standby lacks a library's threads.
 
-        If the snapshot has failed, the former standby stays the executor.
+        If the snapshot has failed, or has a gap, the former standby stays the executor.
         """
         self._reloading = None
-        if isinstance(taken, Snapshot):
+        if isinstance(taken, Snapshot) and not header(taken.data).gaps:
             self.close()
             self._spawn()
             self._restoring, self._skip = taken.data, []

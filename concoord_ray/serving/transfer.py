@@ -48,12 +48,12 @@ _PARTS_OF_FULL_LOG = 4
 
 #: The minimum pause after a trial snapshot (see ``Trials``).
 _TRIAL_INTERVAL_S = 1.0
-#: The least pause after a snapshot that failed because an object's state could not be pickled.
+#: The least pause after a failed snapshot, unless a verdict comes sooner.
 SNAPSHOT_RETRY_S = 5.0
-#: A trial's snapshot stays in memory if it is at most ``_SMALL_BYTES`` long. The pause after a trial is ``_PAUSE_S``
-#: for each ``_SMALL_BYTES`` of the snapshot.
-_SMALL_BYTES = 1 << 20
-_PAUSE_S = 2.0
+#: The pause after a trial is this long for each byte of the snapshot, 2 s for 1 MB.
+_PAUSE_S_PER_BYTE = 2.0 / (1 << 20)
+#: One failed snapshot leads to this many verdicts at most. The next snapshot follows at once, and finds the rest.
+_MOST_VERDICTS = 256
 
 StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict]
 
@@ -63,6 +63,9 @@ class Snapshot(NamedTuple):
 
     slot: int
     data: ChunkedBytes
+    #: One for each group that could not be pickled, and is not quarantined yet. A snapshot with faults is only good for
+    #: a backup or a recovery: other replicas may be able to pickle those groups.
+    faults: Sequence[Verdict] = ()
 
 
 def of_no_use(slot: int) -> SnapshotChunk:
@@ -301,10 +304,8 @@ class SnapshotSchedule:
 class Trials:
     """Schedules a follower's trial snapshots, which check regularly that the state can still be pickled.
 
-    A method may put something unpicklable into its object. If nobody noticed until a replica is lost, no snapshot could
-    be taken for its replacement. So followers take trial snapshots, and the status shows the result. A follower keeps
-    its last successful snapshot if that is small. The log continues from that snapshot, so a lost replica can still be
-    replaced, without losing any effect of the method.
+    A method may put something unpicklable into its object. Any snapshot that finds this gets the object's group
+    quarantined, and later snapshots go on without it. Trials find it soon after the call that did it.
     """
 
     def __init__(self) -> None:
@@ -312,8 +313,6 @@ class Trials:
         self.failure = ""
         #: The slot of the last trial. A leader takes no trial snapshots, and relies on the followers' later results.
         self.seen_slot = 0
-        #: The last snapshot that succeeded; None if there is none, or it is large.
-        self.kept: Snapshot | None = None
         self._pause_s = _TRIAL_INTERVAL_S
         self._not_before_s = 0.0
 
@@ -327,16 +326,15 @@ class Trials:
 
     def made(self, snapshot: Snapshot, now_s: float) -> None:
         """Record a snapshot that was taken or restored successfully."""
-        is_small = len(snapshot.data) <= _SMALL_BYTES
         self.failure = ""
-        self.kept = snapshot if is_small else None
         self.seen_slot = snapshot.slot
-        self._pause_s = max(_TRIAL_INTERVAL_S, _PAUSE_S * len(snapshot.data) / _SMALL_BYTES)
+        self._pause_s = max(_TRIAL_INTERVAL_S, _PAUSE_S_PER_BYTE * len(snapshot.data))
         self._not_before_s = now_s + self._pause_s
 
-    def discard(self) -> None:
-        """Drop the kept snapshot: the state is wrong, so the snapshot may be too."""
-        self.kept = None
+    def retry(self) -> None:
+        """End the pause after a failure, since a verdict may have removed its cause."""
+        if self.failure:
+            self._not_before_s = 0.0
 
     def failed(self, failure: str, slot: int, now_s: float) -> None:
         """Record that no snapshot of the state up to this slot could be taken."""
@@ -402,18 +400,16 @@ class StateKeeping:
             self.trials.made(snapshot, now_s)
             self._tried()
 
-    def failed(self, failure: str, now_s: float) -> None:
-        """Record that no snapshot can be taken.
+    def failed(self, failure: str, faults: Sequence[Verdict], now_s: float) -> None:
+        """Record that no snapshot can be taken, and have the groups that ``faults`` blame quarantined.
 
-        Replicas that wait for a snapshot get the last successful snapshot instead, if the log still continues from it.
+        A follower only tells the leader, which then tries for itself: the fault may be that of the follower's node.
         """
         self.trials.failed(failure, self._replica.truncation.applied_slot, now_s)
         self._tried()
-        kept = self.trials.kept
-        if kept is not None and kept.slot >= self._replica.learner.first_slot:
-            self._send_all(self._source.made(kept, now_s))
-        else:
-            self._send_all(self._source.none())
+        self._send_all(self._source.none())
+        for fault in faults[: _MOST_VERDICTS if self._replica.is_leader else 1]:
+            self.tell_leader(fault, now_s)
 
     def _tried(self) -> None:
         self._trial_is_due = self._is_asked_to_try = False
@@ -434,6 +430,7 @@ class StateKeeping:
     def obeyed(self, verdicts: Sequence[Verdict], next_slot: int, *, is_late: bool, now_s: float) -> None:
         """Handle verdicts that were executed. ``is_late``: this replica had executed calls that one of them skips."""
         self._comparison.begin_after(next_slot)
+        self.trials.retry()
         if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
             self._in_step_from, self._out_of_step_at_s = next_slot, now_s
             self._stand_aside(now_s)
@@ -548,7 +545,6 @@ class StateKeeping:
 
     def _stand_aside(self, now_s: float) -> None:
         self._source.drop()
-        self.trials.discard()
         self._replica.election.is_barred = True
         if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
             self._replica.abdicate(now_s)

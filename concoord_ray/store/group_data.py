@@ -31,7 +31,7 @@ from typing_extensions import override
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.resolving import ClassTable
-from concoord_ray.pickling.state import StatePickler, failure, is_too_deep, runs_to_restore
+from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, is_too_deep, runs_to_restore
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
@@ -339,8 +339,19 @@ class _StoredCodePickler(StatePickler):
         return super().reducer_override(obj)
 
 
+class _DroppingData(DroppingPickler, _OutOfOrder):
+    """Pickles as much of a group's data as can be pickled."""
+
+
+class _DroppingCode(DroppingPickler, _StoredCodePickler):
+    """Pickles as much of a ``Code`` as can be pickled."""
+
+
 class Writer:
-    """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use."""
+    """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
+
+    With ``drops``, its methods write None in place of values such as generators, instead of failing.
+    """
 
     def __init__(self, library: Library, effects: Effects) -> None:
         self.effects = effects
@@ -353,13 +364,14 @@ class Writer:
         self._with_collections: set[Code] = set()
         self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
 
-    def write(self, group: Group, targets: Sequence[Any]) -> ChunkedBytes:
+    def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
 
         If unpickling the data runs user code, they are also unpickled once, to check that they can be loaded.
         """
         try:
-            return self._write(group, _contents(group.objects, targets))
+            value = _contents(group.objects, targets)
+            return self._pickle(_DroppingData(self), group, value) if drops else self._write(group, value)
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -419,7 +431,7 @@ class Writer:
                 exports.update((identity(each), (code.id, reference)) for each, reference in references)
         return self._exports[codes]
 
-    def with_copies(self, code: Code, user: Group) -> StoredCode:
+    def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
 
         The copies are of the variables that have changed, and of everything that the data written so far refer to. With
@@ -428,14 +440,16 @@ class Writer:
         parts, stored = self._reader.parts(code), code.stored
         changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
         copies = dict(stored.copies)
-        pickler = _OutOfOrder(self)
+        pickler = (_DroppingData if drops else _OutOfOrder)(self)
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
         for name in (*changed, *self.referred[code.id]):
             with deep_stack():
                 copies[name] = bytes(pickler.write(user, parts.values[name]))
         return msgspec.structs.replace(stored, changed=changed, copies=copies)
 
-    def write_code(self, code: Code, user: Group, is_of_group: Callable[[Any], bool]) -> StoredCode:
+    def write_code(
+        self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
+    ) -> StoredCode:
         """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
 
         Raises SnapshotFailed, which blames ``user``, a group that uses the code.
@@ -444,13 +458,13 @@ class Writer:
             return code.stored
         mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
         pickled = ChunkedBytes()
-        pickler = _StoredCodePickler(pickled, is_of_group)
+        pickler = (_DroppingCode if drops else _StoredCodePickler)(pickled, is_of_group)
         try:
             with deep_stack():
                 pickler.dump((code.cls, list(code.classes.values())))
             if pickler.restores_itself:
                 ClassTable({}).load(bytes(pickled))
-            return msgspec.structs.replace(self.with_copies(code, user), pickled=bytes(pickled))
+            return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=bytes(pickled))
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.

@@ -122,6 +122,8 @@ class Group:
     installed: tuple[str, ...] = ()
     #: The group's pickled data; None once they are loaded. Empty if the data are missing.
     data: ChunkedBytes | None = None
+    #: Why ``data`` lack something that could not be pickled; empty if they do not. Only an upgrade loads such data.
+    gap: str = ""
     frozen: Frozen | None = None
     #: Counts down to the next search for objects that nothing refers to.
     until_search: int = FIRST_SEARCH
@@ -147,7 +149,7 @@ class Group:
             self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
         if self.frozen is not None and self.data is not None:
             self.frozen = self.frozen.replaced(lambda stub: targets[stub.index])
-        self.data = None
+        self.data, self.gap = None, ""
 
 
 @dataclass(slots=True, eq=False)

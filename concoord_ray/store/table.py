@@ -11,7 +11,7 @@ Invariants:
   stops if it lacks a library.
 - An object without a name lives while a process has a handle of it, or another object of its group refers to it.
 - An object is not created if a snapshot could not hold it. If a method later adds something unpicklable, the next
-  snapshot reports that.
+  snapshot finds that, and the object's group is quarantined.
 """
 
 from __future__ import annotations
@@ -484,6 +484,8 @@ class ObjectTable:
         """
         if group.data is None:
             return []
+        if group.gap:
+            raise StorageError(f"its snapshot is incomplete. {group.gap}")
         loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
         group.install(*loaded)
         # The data did not need the code that was compiled for another version of Python, so drop that code.

@@ -109,7 +109,8 @@ def _obstacle(timer: Timer) -> str:
     """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
     if name := removed_method(timer._callback):
         return f"the method {name!r} is gone"
-    callback, args, keywords = timer._callback, timer._args, {}
+    callback: Any = timer._callback
+    args, keywords = timer._args, {}
     if type(callback) is partial:
         callback, args, keywords = callback.func, (*callback.args, *args), callback.keywords
     try:
@@ -204,13 +205,13 @@ class Rebuild(Reader):
         return self.load_again()
 
     def load_again(self) -> Loaded:
-        """Load a copy of the group."""
+        """Load a copy of the group. That of a frozen group has None for what cannot be pickled, as in a snapshot."""
         group, data = self._group, self._group.data
         if data is None:
-            writer = Writer(self._library, self._effects)
+            writer, drops = Writer(self._library, self._effects), group.frozen is not None
             self._old_targets = self._inbound.of(group)
-            data = writer.write(group, self._old_targets)
-            self._stored = {code.id: writer.with_copies(code, group) for code in group.codes}
+            data = writer.write(group, self._old_targets, drops=drops)
+            self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
         try:
             loaded = self.load(group, data)
         except _NeedsDefaults:

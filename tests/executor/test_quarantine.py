@@ -7,6 +7,7 @@ import ctypes
 import gc
 import importlib
 import os
+import shutil
 import signal
 import sys
 import time
@@ -21,13 +22,12 @@ from concoord_ray.machine.state import QuarantineState
 from concoord_ray.objects import Counter, Lock, Map, Queue
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
-from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles import executor_link
 from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.memory import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
 from tests.integration.waiting import until
-from tests.machine.log import Handle, calling
+from tests.machine.log import Handle, calling, upgrading
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
@@ -310,9 +310,45 @@ def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
     with members(**QUICK) as here, others_unharmed(here):
         bad = here.create(Buggy).object_id
         call(here, bad, "arm", "getstate")
-        with pytest.raises(SnapshotFailed, match="crashed"):
-            here.state()
+        assert "crashed" in here.state(load=True).state.unreadable[bad]
+        until(lambda: quarantined(here) == [{bad}])
         assert [each.object_id for each in here.state().quarantined] == [bad]
+
+
+class Spoilt:
+    def __init__(self) -> None:
+        self.rows = [1, 2]
+
+    def spoil(self) -> None:
+        self.cursor = (row for row in self.rows)
+
+
+class Mended(Spoilt):
+    def show(self) -> Any:
+        return self.rows, self.cursor
+
+
+@SLOW
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_objects_that_cannot_be_pickled_do_not_keep_replicas_from_being_replaced(
+    tmp_path: Path, is_stored: bool
+) -> None:
+    storage = str(tmp_path) if is_stored else None
+    with members(replicas=3, truncate_slots=5, storage=storage, **QUICK) as here, others_unharmed(here):
+        large, spoilt = here.create(Map).object_id, [here.create(Spoilt).object_id for _ in range(10)]
+        call(here, large, "set", "a", bytes(2 << 20))
+        for future in [here.client.submit(calling(each, "spoil")) for each in spoilt]:
+            future.exception(PATIENCE_S)
+        for index in range(3):
+            here.stop(Role.REPLICA, index)
+            shutil.rmtree(here.boot(Role.REPLICA, index).data_directory(here.scratch.name))
+            here.start(Role.REPLICA, index)
+            until(lambda: call(here, large, "set", "b", 0) or quarantined(here) == [set(spoilt)] * 3)
+        with pytest.raises(Quarantined, match=r"self\.cursor \(generator\).*None in place"):
+            call(here, spoilt[0], "spoil")
+        here.client.call(upgrading(spoilt[0], Mended))
+        assert call(here, spoilt[0], "show") == ([1, 2], None)
+        assert len(call(here, large, "get", "a")) == 2 << 20
 
 
 @SLOW

@@ -158,33 +158,33 @@ class TurnsState:
     def spoil(self) -> None:
         self.turns["next"] = (number for number in range(3))
 
-    def mend(self) -> None:
-        self.turns.clear()
+
+class MendedState(TurnsState):
+    def spoil(self) -> None: ...
 
 
 Turns = concoord.replicated(TurnsState)
 
 
-def test_status_names_an_object_that_no_snapshot_can_hold_and_replicas_restart(own_ensemble: MakeEnsemble) -> None:
+def test_an_object_that_cannot_be_pickled_is_quarantined_and_the_others_are_saved(
+    own_ensemble: MakeEnsemble, tmp_path: Path
+) -> None:
     name = "spoilt"
     own_ensemble(name, truncate_slots=20)
     turns = Turns.options(name="turns", ensemble=name).remote()
+    large = concoord.Map.options(name="large", ensemble=name).remote({"a": bytes(2 << 20)})
     assert [turns.give() for _ in range(100)][-1] == 100
-    time.sleep(2.0)  # The log is truncated, and has no first command any more.
     turns.spoil()
-
-    def faults() -> set[str | None]:
-        return {replica.fault for replica in concoord.status(name).replicas}
-
-    (fault,) = until(lambda: found if None not in (found := faults()) else None) or {None}
-    assert fault is not None
-    assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in fault
-    for given in range(101, 104):  # Until every replica has restarted since the object was spoilt.
-        lost = leader(await_full_strength(name))
+    concoord.backup(tmp_path / "backup", name)
+    (found,) = until(lambda: concoord.status(name).quarantined)
+    assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in found.cause
+    for index in range(3):  # Until no replica is left that had the generator.
+        lost = await_full_strength(name).replicas[index]
         kill_with_data(lost)
-        assert turns.give() == given
         await_restart(name, "replicas", lost)
         until(lambda: all((replica.applied_slot or 0) > 100 for replica in concoord.status(name).replicas))
-    assert concoord.status(name).is_healthy
-    turns.mend()
-    until(lambda: faults() == {None})
+    assert len(large["a"]) == 2 << 20
+    with pytest.raises(concoord.Quarantined, match="stays quarantined"):
+        concoord.resume(turns)
+    assert concoord.upgrade(turns, MendedState).give() == 101
+    until(lambda: {replica.fault for replica in concoord.status(name).replicas} == {None})

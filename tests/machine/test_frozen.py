@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
@@ -13,7 +14,6 @@ from concoord_ray.objects import Condition, Counter, Lock, Map, Queue
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.store.table import refuse
 from tests.machine.log import Handle, calling, creation, refused, result
 from tests.machine.restored import RestoredLog
@@ -142,19 +142,57 @@ def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
     assert len(client.send(calling(account, "release"))) == 1
 
 
-@pytest.mark.parametrize("spoil", ["self.it = (n for n in ())", "Bad.it = (n for n in ())"])
-def test_a_snapshot_can_omit_a_group_that_cannot_be_pickled(load: Load, spoil: str) -> None:
+BAD = """
+import threading
+class Bad:
+    def __init__(self): self.rows = [1, 2]
+    def spoil(self): {}
+    def __getstate__(self): return {{**vars(self), "check": 1 / len(self.rows)}}
+"""
+FIXED = "class Bad:\n it = None\n def show(self): return self.rows, self.it"
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        "self.it = (n for n in ())",
+        "self.it = iter({})",
+        "self.it = threading.Lock()",
+        "self.it = open(threading.__file__); self.it.close()",
+        "Bad.it = (n for n in ())",
+    ],
+)
+def test_an_upgrade_continues_without_a_value_that_cannot_be_pickled(load: Load, spoil: str) -> None:
+    log, cls = FreezingLog(), load(BAD.format(spoil)).Bad
+    client = log.open()
+    counter, bad = client.create(Counter, 4), [client.create(cls) for _ in range(2)]
+    for each in bad:
+        client.call(each, "spoil")
+    first, second = log.machines
+    data, faults = first.save()
+    assert [fault.objects for fault in faults] == [(each,) for each in bad]
+    second.restore(data)
+    assert list(second.state.unreadable) == bad
+    for machine, each in itertools.product(log.machines, bad):
+        freezing.freeze(machine.calls, each, ANSWER)
+    second.restore(second.snapshot())
+    second.take_applied()
+    with pytest.raises(StorageError, match=r"incomplete.*because of Bad, object"):
+        freezing.thaw(second.calls, bad[0])
+    client.upgrade(bad[0], load(FIXED).Bad)
+    log.restore()
+    assert (client.call(bad[0], "show"), client.call(counter, "increment")) == (([1, 2], None), 5)
+
+
+def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(load: Load) -> None:
     log = FreezingLog()
     client = log.open()
-    client.create(Counter)
-    bad = client.create(load(f"class Bad:\n def spoil(self): {spoil}").Bad)
+    bad, counter = client.create(load(BAD.format("self.rows = []")).Bad), client.create(Counter, 4)
     client.call(bad, "spoil")
     first, second = log.machines
-    with pytest.raises(SnapshotFailed) as failed:
-        first.snapshot()
-    assert failed.value.object_id == bad
-    second.restore(first.snapshot(omit=[bad]))
-    assert list(second.state.unreadable) == [bad]
+    second.restore(first.save().data)
+    assert "ZeroDivisionError" in second.state.unreadable[bad]
+    assert second.objects.instance("here", counter).getvalue() == 4
 
 
 def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: Load) -> None:

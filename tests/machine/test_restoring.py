@@ -267,7 +267,7 @@ def test_a_failed_snapshot_names_the_object_and_the_log_goes_on(part: Any, code:
     client, holder = held(log)
     client.call(holder, "hold", [part])
     break_down()
-    with pytest.raises(SnapshotFailed, match=rf"No snapshot.*{code} of") as failed:
+    with pytest.raises(SnapshotFailed, match=rf"failed because of.*{code} of") as failed:
         log.machines[0].snapshot()
     assert failed.value.object_id == holder
     delattr(builtins, _SWITCH)

@@ -146,8 +146,8 @@ def test_a_failed_snapshot_names_the_attribute_that_became_unpicklable(name: str
     client.call(late, "spoil")
     with pytest.raises(SnapshotFailed, match="lock") as failed:
         log.machines[0].snapshot()
-    found = failed.value
-    assert (found.object_id, found.class_name, found.path) == (late, "Late", "self.deep['locks'][0]")
+    assert failed.value.object_id == late
+    assert "self.deep['locks'][0]" in str(failed.value)
     client.call(late, "mend")
     log.restore()
     assert client.send(Delete(late))

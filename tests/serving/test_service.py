@@ -462,28 +462,6 @@ class Turns:
         self.turn = None
 
 
-@pytest.mark.parametrize("given_before", [0, 100])
-def test_lost_replicas_recover_though_no_snapshot_can_be_taken(given_before: int) -> None:
-    """They restore the last snapshot that could be taken, if the log was truncated, and replay the log."""
-    cluster = Cluster(Config(truncate_slots=10))
-    client = cluster.client()
-    turns = client.create(Turns)
-    for _ in range(given_before):
-        client.call(turns, "give")
-    cluster.run(2.0)
-    assert cluster.leader.service.replica.learner.first_slot > 0 or not given_before
-    client.call(turns, "spoil")
-    for _ in range(100):
-        client.call(turns, "give")
-    for index in range(3):  # Until no replica is left that was there when a snapshot could be taken.
-        cluster.kill(index)
-        cluster.run(6.0)
-        back = cluster.restart(index)
-        cluster.run(6.0)
-        assert back.executor.next_slot == cluster.leader.executor.next_slot
-        assert client.call(turns, "give") == given_before + 101 + index
-
-
 def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
     cluster = Cluster()
     client = cluster.client()
@@ -502,18 +480,14 @@ def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
     assert told() == {""}
 
 
-def test_snapshots_of_a_diverged_state_are_discarded() -> None:
+def test_a_replica_whose_state_is_wrong_restores_another_replicas() -> None:
     cluster = Cluster()
     turns = cluster.client().create(Turns)
     cluster.run(2.0)
-    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
-    state = follower.service.state
-    keeps = [state.trials.kept is not None]
+    state = next(node for node in cluster.nodes.values() if node is not cluster.leader).service.state
     state.receive(cluster.leader.me, Reinstall(1, (cluster.leader.me,)), cluster.now_s)
-    keeps.append(state.trials.kept is not None)
+    assert state.discard_saved
     cluster.run(2.0)
-    keeps.append(state.trials.kept is not None)
-    assert keeps == [True, False, True]
     assert not state.is_wrong
     assert cluster.clients[0].call(turns, "give") == 1
 

@@ -25,6 +25,7 @@ from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.quarantine import CannotExecute
+from concoord_ray.machine.snapshot import Written
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address
@@ -307,12 +308,12 @@ class WatchedMachine(StateMachine):
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
 
-    def snapshot(self, *arguments: Any, **more: Any) -> ChunkedBytes:
+    def save(self, *arguments: Any, **more: Any) -> Written:
         from_s, until_s = Process.current.unsaved_s
         if self.is_watched and from_s <= self._scheduler.now_s < until_s:
             self._watch.counts["failed snapshots"] += 1
-            raise SnapshotFailed("an object holds what cannot be pickled")
-        return super().snapshot(*arguments, **more)
+            raise SnapshotFailed("the node is short of memory")
+        return super().save(*arguments, **more)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
         if self.is_watched:

@@ -73,7 +73,7 @@ class Scenario:
     execute_max_s: float = 0.002
     slow_execute_probability: float = 0.0
     slow_execute_max_s: float = 0.5
-    #: Period in which no snapshot can be taken: an object holds what cannot be pickled.
+    #: Period in which no snapshot can be taken, as for lack of memory.
     unsaved_s: tuple[float, float] = (0.0, 0.0)
     #: Size of the kernels' buffers for a stream that is not read.
     window_bytes: int = 64 << 10

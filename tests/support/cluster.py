@@ -17,7 +17,6 @@ from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
-from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.transfer import Snapshot, SnapshotSchedule
 from tests.machine.log import calling, creation, result
@@ -62,10 +61,9 @@ class Node:
 
     def _take_snapshot(self, now_s: float) -> None:
         executor, state = self.executor, self.service.state
-        try:
-            snapshot = executor.snapshot(executor.state.stop_sign)
-        except SnapshotFailed as error:
-            state.failed(str(error), now_s)
+        snapshot, faults = executor.save(executor.state.stop_sign)
+        if faults:
+            state.failed(str(faults[0]), (), now_s)  # Nothing is quarantined here: verdicts need a supervisor.
         else:
             state.made(Snapshot(executor.next_slot, snapshot), now_s)
             self._schedule.found(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
