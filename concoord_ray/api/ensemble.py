@@ -23,13 +23,14 @@ from typing import Any, TypeVar, cast, get_origin, overload
 import ray
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.cluster import environment, records
+from concoord_ray.cluster import actors, environment, records
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     await_answer,
     await_nodes,
     build,
+    check_disks,
     destroy,
     gather_status,
     missing_nodes,
@@ -213,6 +214,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader answers, even if this process has a session already. Log the reason for a long wait."""
     client, logged = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
+    faults: dict[actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
         patience_s = min(_LEADERLESS_S, max(1.0, left_s))
@@ -220,6 +222,9 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             client.wait_until_open(patience_s)
             await_answer(client, patience_s)
         except QuorumLost as error:
+            members = actors.members_of(plan)
+            faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
+            check_disks(plan, members, faults)
             if left_s <= _LEADERLESS_S:
                 raise
             if str(error) != logged:

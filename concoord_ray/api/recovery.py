@@ -1,4 +1,4 @@
-"""Back up an ensemble, and start it again from a backup or from a surviving replica.
+"""Back up an ensemble, and start it again from a backup, a surviving replica or one node's disk.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
 is first written to a rescue file. Every later error names that file, and until the new ensemble runs, the ``Plan``
@@ -17,7 +17,8 @@ import socket
 import tempfile
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,17 +37,17 @@ from concoord_ray.cluster.members import (
     gather_status,
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
-from concoord_ray.cluster.restart import find_replaced, next_generation
-from concoord_ray.cluster.restoring import unloaded
+from concoord_ray.cluster.restart import find_replaced, find_saved, next_generation
+from concoord_ray.cluster.restoring import OnProgress, Restored, unloaded, unobserved
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import checked_target, machine_faults, make_directory, read_file, write_file
+from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import (
-    ListObjects,
-)
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.protocol.saved import SavedState
-from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotHeader
+from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 
 logger = logging.getLogger(__name__)
@@ -59,11 +60,13 @@ _FILE_NAME = "state"
 class _RecoveredState(NamedTuple):
     """A state to start the new ensemble from."""
 
-    data: bytes
+    saved: SavedState
     #: Where the state came from, for log messages.
     origin: str
     #: The rescue file of an earlier recovery, if the state was read from one.
     file: Rescued | None = None
+    #: Whether the state came from a replica's memory, so that stopping the old ensemble would destroy it.
+    is_in_memory: bool = False
 
 
 def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.0) -> int:
@@ -99,76 +102,98 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
 
 
 def recover(
-    name: str | None = None, *, source: str | Path | None = None, timeout_s: float = 120.0, **settings: Any
+    name: str | None = None,
+    *,
+    source: str | Path | None = None,
+    force: bool = False,
+    timeout_s: float = 120.0,
+    progress: OnProgress = unobserved,
+    **settings: Any,
 ) -> Ensemble:
-    """Restart an ensemble that has permanently lost a majority of its acceptors. This never happens automatically.
+    """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
 
-    The state comes from the file ``source``, written by ``concoord.backup``. Without a ``source`` it comes from the
-    most advanced replica that still answers, even if that replica has left the view with a ``fault`` such as a failed
-    disk. **Calls that were acknowledged after that state are lost**; a warning says at which slot it ends. The old
+    ``source`` is a file that ``concoord.backup`` wrote, or the directory of one replica. Without a ``source`` the state
+    is the most advanced one that a replica has in memory, or on any node's disk. After a ``shutdown``, or on a new
+    cluster, give ``storage=`` so that the disks are found. One disk has everything after an orderly stop, and all but
+    the last seconds after a crash.
+
+    **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
     ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
     fetched again, old sessions end within ``session_ttl_s`` and release what they held, and fencing tokens are higher
-    than all earlier ones. ``settings`` are as for ``init``; without any, the old ensemble's apply.
+    than all earlier ones. ``settings`` are as for ``init``; without any, the old ensemble's apply. ``progress`` is
+    called with what is being done, how much of that is done, and the total.
 
-    Without a ``source``, raises ConfigurationError if the ensemble needs no recovery, or if nothing is left of it.
-    **With a source the recovery always happens**: even a healthy ensemble goes back to the state of the file, and the
-    warning says how many slots it loses.
+    Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` takes even
+    a healthy ensemble back to ``source``; the warning then says how many slots it loses.
 
-    If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. Without a
-    ``source``, the state is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
+    If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
+    from a replica's memory is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
     same machine finds it.
     """
     check_has_members("recover()")
     check_name(name := or_default(name))
+    given = with_environment(settings)
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
     old = records.find_plan(name)
-    last = _last_state(old, name, source, until_s)
-    head = snapshot_header(last.data)
-    seed = SavedState.of(last.data)
-    state = unloaded(seed)  # Proves, before anything is stopped, that the snapshot can be read.
-    config = old.config if old is not None and not settings else config_of(**with_environment(settings))
+    if source is not None:
+        last = _state_in(source)
+        _refuse_if_healthy(old, force=force)
+    elif old is None:
+        last = _state_on_disks(name, given.get("storage", ""), force=force)
+    else:
+        last = _furthest_state(old, until_s)
+    known = unloaded(last.saved).generation  # This proves, before anything is stopped, that the snapshot can be read.
+    if old is not None:
+        config = config_of(**given) if settings else old.config
+    else:
+        config = msgspec.structs.replace(last.saved.config or config_of(), **given)
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
-    last_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
-    known = (state.generation, 0 if old is None else old.generation, last_generation)
-    generation = next_generation(known, time.time())
-    undone = "" if old is None or source is None else _describe_loss(old, head)
-    rescued = last.file
-    if rescued is None and old is not None and source is None:
-        rescued = _rescue(old, last.data)
+    on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
+    generation = next_generation((known, 0 if old is None else old.generation, on_disks), time.time())
+    undone = "" if old is None or source is None else _describe_loss(old, last.saved)
+    rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
-    detach(name)
-    try:
-        # The old plan names the rescue file too, for anyone who finds the old ensemble half stopped.
-        _take_over(plan, None if old is None else msgspec.structs.replace(old, rescued=rescued), seed, until_s)
-    except BaseException as error:
-        if rescued is None:
-            raise
-        advice = f"The recovered state is kept in {rescued}: call concoord.recover({name!r}) again."
-        if not isinstance(error, Exception):
-            logger.critical("the recovery of %r was interrupted. %s", name, advice)
-            raise
-        raise ConfigurationError(f"{error} {advice}") from error
-    if rescued is not None:
-        _discard(rescued)
-    text = "%r was recovered from %s, as it was at slot %d: whatever was acknowledged after that is lost%s."
-    logger.warning(text, name, last.origin, head.next_slot, undone)
+    with _naming_rescue_file(plan):
+        state = _take_over(plan, old, last.saved, until_s, progress)
+    text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
+    logger.warning(text, name, last.origin, state.end, undone)
     return Ensemble(plan)
 
 
-def _take_over(plan: Plan, old: Plan | None, seed: SavedState, until_s: float) -> None:
-    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from the snapshot ``seed``."""
-    if old is not None:
-        destroy(old, plan)
+def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
+    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from saved state."""
+    detach(plan.name)
+    if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
+        destroy(msgspec.structs.replace(old, rescued=plan.rescued), plan)
     held = records.find_record(plan.name)
     is_ours = held.plan is not None and held.plan.run_id == plan.run_id
     if not is_ours and not records.propose(Run(plan), held):
         raise ConfigurationError(
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
-    build(plan, until_s, seed)
+    state = build(plan, until_s, saved, progress)
+    assert state is not None
     attachment_to(plan.name, plan.ensemble, plan.run_id).client.wait_until_open(max(1.0, until_s - time.monotonic()))
+    return state
+
+
+@contextmanager
+def _naming_rescue_file(plan: Plan) -> Iterator[None]:
+    """Name the plan's rescue file, if it has one, in any error of the block. Delete the file if the block succeeds."""
+    try:
+        yield
+    except BaseException as error:
+        if plan.rescued is None:
+            raise
+        advice = f"The recovered state is kept in {plan.rescued}: call concoord.recover({plan.name!r}) again."
+        if not isinstance(error, Exception):
+            logger.critical("the recovery of %r was interrupted. %s", plan.name, advice)
+            raise
+        raise ConfigurationError(f"{error} {advice}") from error
+    if plan.rescued is not None:
+        _discard(plan.rescued)
 
 
 def _rescue(old: Plan, data: bytes) -> Rescued:
@@ -195,44 +220,78 @@ def _discard(rescued: Rescued) -> None:
 
 
 def checked_source(source: str | Path) -> Path:
-    """Return the path of a backup. Raises ConfigurationError if there is no such file."""
+    """Return the path of a backup or of a replica's directory. Raises ConfigurationError if there is no such thing."""
     if not isinstance(source, (str, Path)):
         raise ConfigurationError(f"source={source!r}: give the path of a file that concoord.backup() wrote.")
     path = Path(source)
-    if path.is_dir():
-        raise ConfigurationError(f"source={str(source)!r}: this is a directory. Give a file that backup() wrote.")
+    if path.is_dir() and not path.absolute().name.startswith(f"{Role.REPLICA}-"):
+        raise ConfigurationError(
+            f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give a "
+            f"file that backup() wrote. The directory that an ensemble had as its storage is given as storage=."
+        )
     if not path.exists():
         raise ConfigurationError(f"source={str(source)!r}: there is no such file on this machine.")
     return path
 
 
-def _describe_loss(old: Plan, head: SnapshotHeader) -> str:
-    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond the backup."""
+def _state_in(source: str | Path) -> _RecoveredState:
+    path = checked_source(source)
+    if not path.is_dir():
+        return _RecoveredState(SavedState.of(read_file(path)[1]), f"the backup {source}")
+    if (saved := read_saved(path)) is None:
+        raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from the first slot.")
+    return _RecoveredState(saved, str(source))
+
+
+def _refuse_if_healthy(old: Plan | None, *, force: bool) -> None:
+    if old is not None and not force and _is_healthy(gather_status(old)):
+        raise ConfigurationError(
+            f"The ensemble {old.name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
+            f"the state to recover would be lost. If that is what you want, add force=True, or --force to the command."
+        )
+
+
+def _is_healthy(found: EnsembleStatus) -> bool:
+    return found.is_healthy and not records.find_record(found.name).is_ending  # Otherwise it is being stopped.
+
+
+def _describe_loss(old: Plan, saved: SavedState) -> str:
+    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond saved state."""
     reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
     if reached == 0:
         return ""
-    if head.ensemble != old.ensemble:
-        return f"; the ensemble that it replaces, which is not the one of the file, was at slot {reached}"
-    return f"; the ensemble that it replaces was {max(0, reached - head.next_slot)} slots further, at slot {reached}"
+    if saved.ensemble != old.ensemble:
+        return f"; the ensemble that it replaces, which is not the one of the source, was at slot {reached}"
+    return f"; the ensemble that it replaces was {max(0, reached - saved.next_slot)} slots further, at slot {reached}"
 
 
-def _last_state(old: Plan | None, name: str, source: str | Path | None, until_s: float) -> _RecoveredState:
-    if source is not None:
-        return _RecoveredState(read_file(checked_source(source))[1], f"the backup {source}")
-    if old is None:
-        raise ConfigurationError(f"There is no ensemble called {name!r} to recover: give source=, a backup's file.")
+def _state_on_disks(name: str, storage: str, *, force: bool) -> _RecoveredState:
+    """Return the most advanced state on the nodes' disks, for an ensemble of which Ray has no record."""
+    found = find_saved(storage, name, None) if storage else None
+    if found is None:
+        disks = f"no node has a replica's data in {storage}" if storage else "give storage= if it had one"
+        raise ConfigurationError(
+            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup's file."
+        )
+    if found.can_restart and not force:
+        raise ConfigurationError(
+            f"The ensemble {name!r} needs no recovery: concoord.init({name!r}, storage={storage!r}) starts it with all "
+            f"that it has acknowledged. force=True recovers it all the same, which may lose the last seconds."
+        )
+    return _RecoveredState(found.saved, found.origin)
+
+
+def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
+    """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's file."""
     found = gather_status(old)
-    if found.is_healthy and not records.find_record(name).is_ending:  # Otherwise it is being stopped.
-        raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
-    return _furthest_state(old, found, until_s)
-
-
-def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _RecoveredState:
-    """Return the most advanced state among live replicas, faulty replicas and an earlier recovery's rescue file."""
+    if _is_healthy(found):
+        raise ConfigurationError(f"The ensemble {old.name!r} has a majority and a leader: there is nothing to recover.")
     states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
-    best = max(states, key=lambda state: snapshot_header(state.data).next_slot, default=None)
+    if old.config.storage and (on_disk := find_saved(old.config.storage, old.name, old)) is not None:
+        states.append(_RecoveredState(on_disk.saved, on_disk.origin))
+    best = max(states, key=lambda state: state.saved.next_slot, default=None)
     living = [(replica.index, replica.applied_slot) for replica in _living(found) if replica.applied_slot]
-    if best is not None and all(slot <= snapshot_header(best.data).next_slot for _, slot in living):
+    if best is not None and all(slot <= best.saved.next_slot for _, slot in living):
         return best
     if not living:
         why = "No replica of {name!r} is alive and has any state"
@@ -240,7 +299,7 @@ def _furthest_state(old: Plan, found: EnsembleStatus, until_s: float) -> _Recove
             why = "A recovery of the ensemble {name!r} from a backup has not finished"
         raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
     index, data = _state_of_any(old, living, until_s)
-    return _RecoveredState(data, f"replica {index}")
+    return _RecoveredState(SavedState.of(data), f"replica {index}", is_in_memory=True)
 
 
 def _rescued_states(old: Plan) -> list[_RecoveredState]:
@@ -252,8 +311,8 @@ def _rescued_states(old: Plan) -> list[_RecoveredState]:
             f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
             f"not on this machine. Call recover() there, or copy the file and give its path as source=."
         )
-    data = read_file(Path(old.rescued.path))[1]
-    return [_RecoveredState(data, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
+    saved = SavedState.of(read_file(Path(old.rescued.path))[1])
+    return [_RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
 
 
 def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float) -> list[_RecoveredState]:
@@ -268,7 +327,8 @@ def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float)
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:
-            states.append(_RecoveredState(data, f"replica {replica.index}, which has left"))
+            origin = f"replica {replica.index}, which has left"
+            states.append(_RecoveredState(SavedState.of(data), origin, is_in_memory=True))
     return states
 
 

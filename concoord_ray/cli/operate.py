@@ -645,20 +645,10 @@ def _recover(options: argparse.Namespace) -> int:
     if options.source is not None:
         recovery.checked_source(options.source)
     connect(options.address)
-    if options.source is not None and not options.force:
-        _refuse_if_well(options.name)
     settings: dict[str, Any] = {} if options.storage is None else {"storage": options.storage}
-    recovered = recovery.recover(options.name, source=options.source, **settings)
+    recovered = recovery.recover(options.name, source=options.source, force=options.force, **settings)
     print(f"Ensemble {options.name!r} runs again, as {recovered.id}.")
     return 0
-
-
-def _refuse_if_well(name: str) -> None:
-    if records.find_plan(name) is not None and ensemble.status(name).is_healthy:
-        raise ConfigurationError(
-            f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
-            f"the backup would be lost. If that is what you want, add --force."
-        )
 
 
 def _add_kill_session(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:

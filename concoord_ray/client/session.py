@@ -212,8 +212,8 @@ class Leadership:
             )
         return Absence(
             "a majority of its acceptors cannot be reached",
-            "concoord.status() names the missing members; retry when they are back. If they are lost for good, "
-            "concoord.recover() starts again from what is left.",
+            "concoord.status() names the missing members and their faults, such as a full disk; retry when they are "
+            "back. If their data are lost for good, concoord.recover() starts again from what is left.",
         )
 
     def _choose(self, now_s: float) -> None:
@@ -511,6 +511,8 @@ class RequestSender:
 #: The time after which a reply is acknowledged by a command of its own, if no later call has carried the
 #: acknowledgement.
 ACKNOWLEDGE_INTERVAL_S = 0.5
+#: The same with ``storage=``, where each such command costs every acceptor a synced write of several pages.
+_STORED_ACKNOWLEDGE_INTERVAL_S = 2.0
 
 
 class ClientSession:
@@ -531,6 +533,7 @@ class ClientSession:
         #: Ranges of calls whose acknowledgement is still to be sent.
         self._unacknowledged: deque[tuple[int, int]] = deque()
         self._acknowledge_at_s: float | None = None
+        self._acknowledge_after_s = _STORED_ACKNOWLEDGE_INTERVAL_S if config.storage else ACKNOWLEDGE_INTERVAL_S
         self._keep_alive_at_s = now_s
         self._keep_alive_interval_s = config.session_ttl_s / 10
         #: The lease is shorter than the TTL: the leader needs the rest to notice the expiry and to log it.
@@ -596,7 +599,7 @@ class ClientSession:
         """Record that the process has the reply to ``seq``, or has given the call up for good."""
         self._unacknowledged.append((seq, seq))
         if self._acknowledge_at_s is None:
-            self._acknowledge_at_s = now_s + ACKNOWLEDGE_INTERVAL_S
+            self._acknowledge_at_s = now_s + self._acknowledge_after_s
 
     def kept(self, message: Kept) -> None:
         """Record that the leader renewed the lease."""
@@ -616,7 +619,7 @@ class ClientSession:
         for acks in self._requests.take_lost_acks(self.id):
             self._unacknowledged.extend(acks)
             if self._acknowledge_at_s is None:
-                self._acknowledge_at_s = now_s + ACKNOWLEDGE_INTERVAL_S
+                self._acknowledge_at_s = now_s + self._acknowledge_after_s
         if now_s >= self._keep_alive_at_s:
             self._keep_alive_at_s = now_s + self._keep_alive_interval_s
             self._requests.outbox.append((self._requests.leader, KeepAlive(self.id, int(now_s * 1e9))))

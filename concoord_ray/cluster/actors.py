@@ -201,6 +201,10 @@ _STATUS = "status"
 #: Timeout of ``describe``; a member that takes longer counts as absent.
 DESCRIBE_TIMEOUT_S = 1.0
 
+#: How long an orderly stop waits for the members to answer, and then for their last snapshots.
+_STOP_SERVING_TIMEOUT_S = 3.0
+_SAVE_TIMEOUT_S = 60.0
+
 #: Timeout of ``log_to``.
 _LOG_TIMEOUT_S = 5.0
 
@@ -451,6 +455,11 @@ class RoleActor:
             own = self._boot.data_directory(self._host.scratch)
             await asyncio.to_thread(shutil.rmtree, own.parent if is_shutdown else own, ignore_errors=True)
 
+    async def save(self, slot: int) -> None:
+        """Before an orderly stop, bring the disk of this acceptor or replica up to date, with all slots below this."""
+        if self._role is not None and self._role.participant.fault is None:
+            await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
+
     async def retire_data(self) -> None:
         """Set aside the data that former members with this role left on this node, so that a restart ignores them."""
         from concoord_ray.disk.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
@@ -511,6 +520,10 @@ class ReplicaActor(RoleActor):
     async def seed(self, snapshot: bytes) -> None:
         """Load the snapshot from which a recovered ensemble begins."""
         await (await self._replica()).seed(snapshot)
+
+    async def stop_serving(self) -> int:
+        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
+        return 0 if self._role is None else cast("ReplicaRole", self._role).stop_serving()
 
     async def hand_over(self, index: int) -> bool:
         """Pass the leadership to the replica at ``index``, and return whether that was possible."""
@@ -666,6 +679,27 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     for member, actor in running.items():
         if member not in kept:
             ray.kill(actor, no_restart=True)
+
+
+def save_storage(plan: Plan) -> None:
+    """In a run with ``storage=``, stop serving, and wait until every member's disk has all that was acknowledged.
+
+    Members that do not answer are left out. The acceptors' disks have those slots in any case.
+    """
+    members = [member for member in running_members(plan) if member[0] is not Role.REGISTRY]
+    found = {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
+    asked = {
+        (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
+        for (role, _), actor in found.items()
+    }
+    slot, answering = 0, []
+    for ref in wait(list(asked), _STOP_SERVING_TIMEOUT_S):
+        with contextlib.suppress(ray.exceptions.RayError):  # It has died.
+            answer, (role, actor) = ray.get(ref), asked[ref]
+            slot = max(slot, answer) if role is Role.REPLICA else slot
+            answering.append(actor)
+    if len(wait([actor.save.remote(slot) for actor in answering], _SAVE_TIMEOUT_S)) < len(answering):
+        logger.warning("%r stops before all replicas have a last snapshot; a restart replays their logs", plan.name)
 
 
 def delete_scratch(plan: Plan) -> None:

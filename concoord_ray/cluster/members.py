@@ -10,7 +10,8 @@ import contextlib
 import logging
 import socket
 import time
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -170,6 +171,8 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     records.mark_ending(plan)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
+    if plan.config.storage and following is None:
+        actors.save_storage(plan)
     actors.delete_scratch(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
     for actor_name in sorted(actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
@@ -239,7 +242,8 @@ def _unplaced(name: str, config: Config) -> ConfigurationError:
 def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]:
     """Start the members, retrying those that fail to start, and return the first report of each member.
 
-    An ensemble that has a view starts without members that have no node, or a broken disk; these join later.
+    An ensemble that has a view starts without members that have no node, or a broken disk; these join later. If
+    broken disks leave too few members, the error names those disks.
     """
     full: set[str] = set()
     patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
@@ -254,14 +258,11 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
             raise _stopped(plan)
         names = ", ".join(f"{role} {index}" for role, index in missing)
         if all(key in faults for key in missing):
-            # One disk has the directories of many members: report its fault once.
-            alike: dict[str, str] = {}
-            for role, index in missing:
-                alike.setdefault(faults[role, index].replace(f"{role}-{index}", ""), faults[role, index])
-            reasons = " ".join(alike.values())
+            text = _with_reasons({key: faults[key] for key in missing})
             if records.find_view(plan) is None:
-                raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {names}: {reasons}")
-            logger.warning("%r starts without %s: %s", plan.name, names, reasons)
+                raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {text}")
+            check_disks(plan, members, faults)
+            logger.warning("%r starts without %s", plan.name, text)
             return reports
         if time.monotonic() > patient_until_s:
             full.update(layout.nodes[index] for index in actors.unplaced(plan, layout))
@@ -274,6 +275,22 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
                 f"actor) says why; is concoord_ray installed on every node?"
             )
         time.sleep(_LOOK_AGAIN_S)
+
+
+def check_disks(plan: Plan, members: Sequence[actors.Key], faults: Mapping[actors.Key, str]) -> None:
+    """Raise ConfigurationError, with the faults, if they leave no replica or no majority of the acceptors."""
+    sound = Counter(member[0] for member in members if member not in faults)
+    faulty = Counter(member[0] for member in members if member in faults)
+    if 0 < faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR] or (faulty[Role.REPLICA] and not sound[Role.REPLICA]):
+        raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {_with_reasons(faults)}")
+
+
+def _with_reasons(faults: Mapping[actors.Key, str]) -> str:
+    """List members, and then their faults. One disk has the directories of many members, so its fault is given once."""
+    alike: dict[str, str] = {}
+    for (role, index), fault in faults.items():
+        alike.setdefault(fault.replace(f"{role}-{index}", ""), fault)
+    return f"{', '.join(f'{role} {index}' for role, index in faults)}: {' '.join(alike.values())}"
 
 
 def await_answer(client: Client, timeout_s: float) -> None:

@@ -60,9 +60,11 @@ from concoord_ray.disk.files import (
     slot_of,
     verify_snapshot,
 )
+from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View, position_of
+from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.directory import MemberReport
 
 logger = logging.getLogger(__name__)
@@ -184,23 +186,10 @@ def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
     if found.silent:
         silent = "; ".join(f"node {node} {why}" for node, why in sorted(found.silent.items()))
         text += f" {silent}: start Ray there again, or stop it for good and wait until `ray status` does not list it."
-    text += (
-        " If there are nodes that have the rest, start them and call init() again; if there are none, start again "
-        "from a backup with recover(source=...)"
-    )
-    snapshots = [
-        (slot, node, directory_of(storage, name, data.ensemble) / f"{Role.REPLICA}-{index}/snapshot-{slot:020}")
-        for node, data in found.finds
-        for index, slot in data.replicas.items()
-        if slot != NO_SNAPSHOT
-    ]
-    if snapshots:
-        slot, node, path = max(snapshots)
-        text += (
-            f", or from the newest snapshot that a replica has, on node {node}: concoord recover --name {name} "
-            f"--storage {storage} --source {path}. What came after slot {slot} is lost then"
-        )
-    return f"{text}."
+    text += " If there are nodes that have the rest, start them and call init() again; if there are none, start again "
+    if any(data.replicas for _, data in found.finds):
+        text += f"from what one replica's disk has (concoord recover --name {name} --storage {storage}), or "
+    return f"{text}from a backup with recover(source=...)."
 
 
 def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
@@ -452,6 +441,52 @@ def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
     return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
 
 
+class FoundState(NamedTuple):
+    """The most advanced state that a replica has on a node's disk."""
+
+    saved: SavedState
+    origin: str
+    #: Whether the disks also have all that an ordinary restart needs, which loses nothing.
+    can_restart: bool
+
+
+def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
+    """Scan the nodes' disks for the replica whose snapshot and log reach furthest. Return None if none has any.
+
+    If the name has a ``current`` run, only its data count; or only the others, if it is a recovery that never began.
+    Raises ConfigurationError if it is unclear which of several ensembles is the latest.
+    """
+    scan = _ask_nodes(storage, name)
+    finds = [(node, data) for node, data in scan.finds if data.may_have_begun]
+    has_begun = current is not None and records.find_view(current) is not None
+    if current is not None:
+        own = current.boot(Role.REPLICA, 0).data_directory().parent.name
+        finds = [(node, data) for node, data in finds if (data.ensemble == own) is has_begun]
+    if len(ensembles := sorted({data.ensemble for _, data in finds})) > 1:
+        raise ConfigurationError(
+            f"There are data of {len(ensembles)} ensembles called {name!r} in {storage}: {', '.join(ensembles)}. Give "
+            f"the directory of one replica as source=."
+        )
+    asked = {_on(node, _reach).remote(directory_of(storage, name, data.ensemble)): node for node, data in finds}
+    answers, silent = _answers(asked)
+    for node, why in sorted({**scan.silent, **silent}.items()):
+        logger.warning("node %s may have a later state of %r, but %s", node, name, why)
+    reaches = [(*reach, asked[ref]) for ref, answer in answers for reach in answer]
+    if not reaches:
+        return None
+    _, directory, node = max(reaches)
+    try:
+        saved = ray.get(_on(node, _read).remote(directory))
+    except ray.exceptions.RayError as error:
+        raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
+    manifest = next((data.manifest for _, data in finds if data.manifest is not None), None)
+    config = current.config if current is not None and has_begun else None
+    if config is None and manifest is not None:
+        config = msgspec.msgpack.decode(manifest.config, type=Config)
+    can_restart = manifest is not None and not put_together([manifest.view], finds).lack
+    return FoundState(msgspec.structs.replace(saved, config=config), f"{directory} on node {node:.8}", can_restart)
+
+
 def next_generation(known: Iterable[int], wall_s: float) -> int:
     """Return the ``Plan.generation`` for a new recovery: the time in seconds, raised above all ``known`` generations.
 
@@ -496,9 +531,7 @@ def usable(finds: Finds, able: Collection[str]) -> Finds:
     return first + [(node, data) for node, data in finds if node not in able and data not in held]
 
 
-def _answers(
-    asked: Mapping[Any, str], timeout_s: float | None = None
-) -> tuple[list[tuple[Any, bytes]], dict[str, str]]:
+def _answers(asked: Mapping[Any, str], timeout_s: float | None = None) -> tuple[list[tuple[Any, Any]], dict[str, str]]:
     """Wait for a task on each node. Return the results, and an error text for each failed node that may have data."""
     if not asked:
         return [], {}
@@ -624,10 +657,18 @@ def _scanned(storage: str, name: str, patience_s: float) -> bytes:
     return msgspec.msgpack.encode(scan_disk(storage, name, patience_s))
 
 
+def _reaches(root: Path) -> list[tuple[int, Path]]:
+    """Return the directories of an ensemble's replicas on this node, each after the slot at which its state ends."""
+    directories = (path for path in root.glob(f"{Role.REPLICA}-*") if _MEMBER.fullmatch(path.name) and path.is_dir())
+    return [(saved.next_slot, path) for path in directories if (saved := read_saved(path)) is not None]
+
+
 def _answer() -> bytes:
     return b""
 
 
 _remote: Any = ray.remote
 _scan = _remote(num_cpus=0)(_scanned)
+_reach = _remote(num_cpus=0)(_reaches)
+_read = _remote(num_cpus=0)(read_saved)
 _here = _remote(num_cpus=0)(_answer)

@@ -179,6 +179,7 @@ class DurableStorage:
         identity: DataIdentity,
         database: Database,
         mark: Watermark,
+        lock: DirectoryLock,
         opened: ExitStack,
     ) -> None:
         """Wrap the database and the watermark that ``open`` has opened and verified. Call ``open`` instead."""
@@ -187,8 +188,11 @@ class DurableStorage:
         self._account = account
         self._database = database
         self._watermark = mark
+        self._identity = identity
+        self._lock = lock
         self._opened = opened
         self._failure: Exception | None = None
+        self._is_closed = False
         #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
         self._is_log_new = False
         self._is_purging = True  # An earlier process may have left truncated rows.
@@ -220,7 +224,7 @@ class DurableStorage:
                 database.write([to_row(account.totals())])
             watermark.raise_to(account.commit)
             watermark.sync()
-            return cls(path, account, mark.identity, database, watermark, opened.pop_all())
+            return cls(path, account, mark.identity, database, watermark, lock, opened.pop_all())
 
     @property
     def directory(self) -> Path:
@@ -236,6 +240,40 @@ class DurableStorage:
     def has_manifest(self) -> bool:
         """Whether the database has a ``Manifest``, which a restart from disk needs to find the ensemble."""
         return self._account.manifest is not None
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether all files are still at their paths. Writing to removed files succeeds, but saves nothing."""
+        paths = (self._path, log_of(self._path), self.directory / WATERMARK_FILE)
+        return self._is_closed or (self._lock.is_in_place() and all(map(os.path.exists, paths)))
+
+    def write_copy(self) -> Path:
+        """After files were removed, write all records into a new directory beside this one, and return its path.
+
+        Raises ``StorageError``; this storage then works as before. Data that were only moved are not copied, since one
+        of two copies would forget promises (Rule P2).
+        """
+        directory, manifest = self.directory, self._account.manifest
+        if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
+            raise StorageError(f"{directory} was moved, or other files have taken its place")
+        copy = directory.with_name(f"{directory.name}.copy")
+        shutil.rmtree(copy, ignore_errors=True)
+        with closing(self.open(copy, **msgspec.structs.asdict(self._identity))) as storage:
+            storage.append([*([] if manifest is None else [manifest]), *self.load()])
+        return copy
+
+    def replaced_by(self, copy: Path) -> DurableStorage:
+        """Close this storage, put the result of ``write_copy`` in its place, and open that. Raises ``StorageError``.
+
+        The copy gets its name only when it is complete. Before that a new process starts as a new acceptor.
+        """
+        self.close()
+        with machine_faults(self.directory):
+            if self.directory.exists():
+                set_aside(self.directory, "incomplete")
+            copy.rename(self.directory)
+            sync_directory(self.directory.parent)
+        return self.open(self.directory, **msgspec.structs.asdict(self._identity))
 
     def load(self) -> list[Record]:
         """Return the records, in an order in which an acceptor can replay them. Raises ``StorageCorrupt``."""
@@ -334,8 +372,10 @@ class DurableStorage:
 
     def close(self) -> None:
         """Close the database, and unlock the directory. Appended records are durable even without this call."""
-        with machine_faults(self._path), self._opened:
-            self._watermark.sync()
+        if not self._is_closed:
+            self._is_closed = True
+            with machine_faults(self._path), self._opened:
+                self._watermark.sync()
 
 
 class Proposal(NamedTuple):

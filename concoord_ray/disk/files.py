@@ -203,6 +203,10 @@ class DirectoryLock:
         except OSError:
             return False
 
+    def is_removed(self) -> bool:
+        """Return whether the lock file was deleted, and not only moved or hidden by another mount."""
+        return os.fstat(self._descriptor).st_nlink == 0
+
     def release(self) -> None:
         """Unlock the directory."""
         os.close(self._descriptor)
@@ -373,7 +377,7 @@ def snapshot_path(directory: Path, slot: int) -> Path:
 
 
 def slot_of(path: Path) -> int:
-    """Return the slot in the name of a snapshot."""
+    """Return the slot in the name of a snapshot or of a log file."""
     return int(path.name.partition("-")[2])
 
 
@@ -409,7 +413,10 @@ def _check_name(path: Path, header: FileHeader) -> None:
 
 
 class SnapshotFiles:
-    """The snapshot files of one replica, in a directory that this object locks. Not thread-safe."""
+    """The snapshot files of one replica, in a directory that this object locks.
+
+    One thread at a time may write snapshots. Another may check the files, and claim the directory again.
+    """
 
     def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
         """Create or open the directory, and remove partial files that a crash has left.
@@ -421,6 +428,8 @@ class SnapshotFiles:
         self._directory = directory
         self._ensemble = ensemble
         self._keep = keep
+        #: The snapshot file that was last written or read.
+        self._last: Path | None = None
         with machine_faults(directory), ExitStack() as opened:
             make_directory(directory)
             self._lock = DirectoryLock(directory)
@@ -440,10 +449,34 @@ class SnapshotFiles:
         """The slot of the newest snapshot file, even if that file is damaged. -1 if there is none."""
         return max(map(slot_of, self._newest_first()[:1]), default=-1)
 
+    @property
+    def oldest_slot(self) -> int:
+        """The slot from which the log is worth keeping: that of the oldest snapshot, or 0 until ``keep`` exist."""
+        with machine_faults(self._directory):
+            found = self._newest_first()
+        return slot_of(found[-1]) if len(found) >= self._keep else 0
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the directory and the last snapshot are still there."""
+        last = self._last
+        return self._lock.is_in_place() and (last is None or os.path.exists(last) or last is not self._last)
+
+    def claim_again(self) -> None:
+        """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
+        self._last = None
+        with machine_faults(self._directory):
+            if not self._lock.is_in_place():
+                make_directory(self._directory)
+                lost, self._lock = self._lock, DirectoryLock(self._directory)
+                lost.release()
+            (self._directory / HAS_BEGUN).touch()
+
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
         """Write the snapshot at ``slot``, durably, and delete the oldest beyond ``keep``. Raises ``StorageFailed``."""
         path = snapshot_path(self._directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
+        self._last = path
         with machine_faults(self._directory):
             for old in self._newest_first()[self._keep :]:
                 old.unlink()
@@ -484,6 +517,7 @@ class SnapshotFiles:
                 logger.warning("%s It is now %s; the snapshot before it is tried.", error, aside.name)
             else:
                 self._refuse_strangers(path, header)
+                self._last = path
                 return header.slot, data
         return None
 
@@ -496,6 +530,7 @@ class SnapshotFiles:
 
     def set_all_aside(self) -> None:
         """Rename all snapshot files to ``*.corrupt``, because their state may be wrong."""
+        self._last = None
         for path in reversed(self._newest_first()):
             self._set_aside(path)
 

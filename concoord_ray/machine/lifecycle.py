@@ -43,7 +43,6 @@ class Lifecycle:
         answer = self._create(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         state.objects.next_id = object_id + 1
-        state.note_code()
         return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
 
     def construct(self, session: Session, seq: int, command: Construct) -> Answer:

@@ -140,8 +140,6 @@ class ReplicatedState(_PlainState, kw_only=True):
     kept_bytes: int
     #: The frozen groups in which a session holds something. ``note_holders`` updates the list.
     frozen_with_holders: list[Group]
-    #: Whether any object is of a user's class. ``note_code`` updates it.
-    has_user_code: bool
     #: Why this process could not load an object of a snapshot, by id, until a verdict has frozen the object. No entry
     #: may execute before that.
     unreadable: dict[int, str]
@@ -158,10 +156,6 @@ class ReplicatedState(_PlainState, kw_only=True):
         """
         groups = (*self.frozen_with_holders, *groups)
         self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
-
-    def note_code(self) -> None:
-        """Update ``has_user_code``."""
-        self.has_user_code = any(code.stored.python for code in self.objects.library.codes.values())
 
     def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
         """Return the state, without its objects, in the form that a snapshot stores.
@@ -214,11 +208,9 @@ class ReplicatedState(_PlainState, kw_only=True):
             n_parked_in=n_parked_in,
             kept_bytes=sum(session.kept_bytes for session in sessions.values()),
             frozen_with_holders=[],
-            has_user_code=False,
             unreadable={},
         )
         state.note_holders(objects.groups())
-        state.note_code()
         return state
 
 

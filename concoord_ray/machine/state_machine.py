@@ -206,7 +206,7 @@ class StateMachine:
         state, applied = calls.state, calls.applied
         calls.applied = Applied()
         applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
-        applied.last_token, applied.has_user_code = state.last_token, state.has_user_code
+        applied.last_token = state.last_token
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()

@@ -237,8 +237,6 @@ class Truncation:
         self.stopped_slot = NEVER
         #: Whether this replica's state is known to be wrong.
         self.is_wrong = False
-        #: Whether to drop slots as soon as that is safe, so that hardly any is ever replayed.
-        self.is_eager = False
         self._index = index
         self._config = config
         #: The last progress report of each other replica, and when it came.
@@ -326,7 +324,7 @@ class Truncation:
             is_stuck = slot == progress.applied_slot < self.applied_slot
             self._stalled[replica.index] = progress.applied_slot, heartbeats + 1 if is_stuck else 0
         safe = self._safe_below(view, learner.log_bytes)
-        is_worth_it = safe > self.below and (self.is_eager or learner.log_bytes >= self._worth_bytes)
+        is_worth_it = safe > self.below and learner.log_bytes >= self._worth_bytes
         if safe - self.below >= self._config.truncate_slots or is_worth_it:
             self.below = safe
 

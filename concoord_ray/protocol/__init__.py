@@ -46,7 +46,8 @@ Snapshots:
 - R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock
   of two conditions. Each group can be saved and loaded, or fail, alone. Sessions, timers and code are stored apart from
   groups. A group that cannot be pickled is quarantined, and from then on snapshots count although they lack part of it.
-- R15. Followers take the regular snapshots. The leader takes them too only while it has fewer than two followers.
+- R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
+  With ``storage=`` it always takes a few, because each replica's disk must restore the ensemble by itself.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that
   differs from a majority of all replicas restores a snapshot from that majority. If no majority agrees, the objects
   that differ are quarantined.
@@ -74,6 +75,6 @@ Faults of user code:
   snapshot before it leads. Its own state becomes the ensemble's only if no other replica leads, and the object's error
   then says so.
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier
-  calls raised on the leader, and a call that raises only in a replay is a fault. To keep replays short, slots are
-  dropped as soon as snapshots cover them, if any object is of a user's class.
+  calls raised on the leader, and a call that raises only in a replay is a fault. To keep replays short, snapshots also
+  become due by age, and an orderly stop leaves a snapshot with nothing to replay.
 """

@@ -25,7 +25,7 @@ from typing_extensions import override
 from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
 from concoord_ray.disk.scratch import Journal
-from concoord_ray.errors import StorageCorrupt
+from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 #: The journal is rewritten after about this many truncations of the log. Each rewrite copies the remaining votes.
 _TRUNCATIONS_PER_REWRITE = 4
+#: With ``storage=``, how often an acceptor checks that its files are still there.
+_CHECK_INTERVAL_S = 1.0
 
 
 class AcceptorRole(ParticipantOwner):
@@ -46,14 +48,20 @@ class AcceptorRole(ParticipantOwner):
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
         #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
         self._lacks_manifest = isinstance(self._data, DurableStorage) and not self._data.has_manifest
+        interval_s = _CHECK_INTERVAL_S if boot.config.storage else boot.config.disk_retry_s
         self.participant = Participant(
-            boot, host, discovery, self, tick_interval_s=boot.config.disk_retry_s, incarnation=self._data.incarnation
+            boot, host, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
         )
         self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
         self._commits: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
+        #: With ``storage=``: the task that writes removed files again, and why its last attempt failed. Commits and
+        #: that task exclude each other by the lock.
+        self._repairing: asyncio.Task[None] | None = None
+        self._storage_fault = ""
+        self._storage_lock = threading.Lock()
 
     async def start(self) -> None:
         """Load the acceptor's data, start listening, and vote in the views that name this incarnation.
@@ -64,7 +72,7 @@ class AcceptorRole(ParticipantOwner):
         try:
             self._core.restore(self._data.load())
             if isinstance(self._data, DurableStorage):
-                self._commits = GroupCommit(self._data.append, loop, self.broken)
+                self._commits = GroupCommit(self._append, loop, self.broken)
             await self.participant.start()
         except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
             await self._let_go()
@@ -81,7 +89,42 @@ class AcceptorRole(ParticipantOwner):
         """Return this member's metrics."""
         return Meter() if self._commits is None else self._commits.meter
 
+    async def save(self, _slot: int) -> None:
+        """At an orderly stop, write the files again if they were removed just now."""
+        self._check_storage()
+        if self._repairing is not None:
+            await asyncio.wait([self._repairing])
+
+    def _append(self, records: Sequence[Stored]) -> None:
+        with self._storage_lock:
+            assert isinstance(self._data, DurableStorage)
+            self._data.append(records)
+
+    def _check_storage(self) -> None:
+        if self._commits is None or (self._repairing is not None and not self._repairing.done()):
+            return
+        if isinstance(self._data, DurableStorage) and not self._data.is_intact:
+            repair = asyncio.to_thread(self._repair, self._data)
+            self._repairing = self.participant.fail_stop.watch(asyncio.get_running_loop().create_task(repair))
+        else:
+            self._storage_fault = ""
+
+    def _repair(self, storage: DurableStorage) -> None:
+        """Write removed files again. If that is not possible the acceptor goes on, and its status has the fault."""
+        with self._storage_lock:
+            try:
+                copy = storage.write_copy()
+            except StorageError as error:
+                if not self._storage_fault:
+                    logger.critical("%s has lost its files, and cannot write them now: %s", self.participant.me, error)
+                self._storage_fault = str(error).rstrip(".")
+            else:
+                self._data, self._storage_fault = storage.replaced_by(copy), ""
+                logger.warning("files of %s were removed, and are written again", storage.directory)
+
     async def _let_go(self) -> None:
+        if self._repairing is not None:
+            await asyncio.wait([self._repairing])
         if self._commits is not None:
             await self._commits.close()
         self._data.close()
@@ -143,6 +186,8 @@ class AcceptorRole(ParticipantOwner):
     def tick(self, now_s: float) -> None:
         if isinstance(self._data, Journal):
             self._data.repair(self._core.records)
+        else:
+            self._check_storage()
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -151,7 +196,7 @@ class AcceptorRole(ParticipantOwner):
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
-        core, fault = self._core, self._data.fault if isinstance(self._data, Journal) else ""
+        core, fault = self._core, self._data.fault if isinstance(self._data, Journal) else self._storage_fault
         return msgspec.structs.replace(report, view=core.view, dropped_below=core.truncated_below, data_fault=fault)
 
 

@@ -124,8 +124,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     memory_warning: str = ""
     #: Acceptors: they have dropped their votes for the slots below this one.
     dropped_below: int = 0
-    #: Members without ``storage=``: why the member's files (``disk.scratch``) are missing or cannot be written. Empty
-    #: while the files are in order.
+    #: Why the member's files are missing, or without ``storage=`` cannot be written. Empty while they are in order.
     data_fault: str = ""
 
 

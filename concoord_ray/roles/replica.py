@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from concoord_ray.disk.files import SnapshotFiles, open_furthest
 from concoord_ray.disk.scratch import ScratchSnapshots
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
 from concoord_ray.paxos.log import Learner
@@ -46,6 +46,7 @@ from concoord_ray.roles.participant import (
     PeerSender,
     begin_again_if_free,
 )
+from concoord_ray.roles.stored_log import StoredLog
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.serving.service import Service, ToClient
@@ -56,8 +57,8 @@ logger = logging.getLogger(__name__)
 TICK_INTERVAL_S = 0.02
 #: The resolution of the event loop's timers.
 _LEAST_WAIT_S = 0.001
-#: Without ``storage=``, the average rate at which a replica writes snapshots that are not due.
-_OPTIONAL_BYTES_PER_S = 8 << 10
+#: At an orderly stop, how long a replica waits until it has executed the last acknowledged slot.
+_CATCH_UP_S = 5.0
 _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
@@ -82,6 +83,8 @@ class ReplicaRole(ParticipantOwner):
         self._held: list[Decided] = []
         self._ticked_at_s = 0.0
         self._is_taking_snapshot = False
+        #: Whether the ensemble is being stopped, so that clients are neither heard nor answered.
+        self._is_ending = False
         #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
         #: After a failed snapshot, the next attempt waits until then: the state must change first, as by a verdict.
@@ -142,6 +145,26 @@ class ReplicaRole(ParticipantOwner):
         self._seed = snapshot
         await self._snapshot_store.begin_with(snapshot)
 
+    def stop_serving(self) -> int:
+        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
+        self._is_ending = True
+        return 0 if self._service is None else self._service.applied_slot
+
+    async def save(self, slot: int) -> None:
+        """At an orderly stop, bring every slot below this one to the disk: as log, and if possible as a snapshot."""
+        service, store = self._service, self._snapshot_store
+        if service is None or self._supervisor is None:
+            return
+        until_s = time.monotonic() + _CATCH_UP_S
+        while service.applied_slot < slot and time.monotonic() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(TICK_INTERVAL_S)
+        await store.sync_log()
+        store.schedule.want(slot := service.applied_slot)
+        while not store.has(slot):
+            if store.fault or service.state.trials.failure or service.state.is_wrong or self.participant.fault:
+                return
+            await asyncio.sleep(TICK_INTERVAL_S)
+
     def hand_over(self, index: int) -> bool:
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
@@ -179,7 +202,8 @@ class ReplicaRole(ParticipantOwner):
             if type(message) in _FROM_PEERS:
                 service.receive_peer(source, message, now_s)
             elif type(message) in _FROM_CLIENTS:
-                service.receive_client(source, message, now_s)
+                if not self._is_ending:
+                    service.receive_client(source, message, now_s)
             else:
                 logger.warning("%s: %s is not a message for a replica", self.participant.me, type(message).__name__)
         if service.flushes_at_once():
@@ -309,10 +333,9 @@ class ReplicaRole(ParticipantOwner):
             decisions = self._hold(decisions, replica)
         if decisions or service.readings.ready:
             reads, service.readings.ready = service.readings.ready, []
-            for decided in decisions:
-                self._snapshot_store.schedule.logged(1, len(decided.value))
             supervisor.execute(decisions, reads)
-        if service.to_clients:
+            self._snapshot_store.logged(decisions)
+        if service.to_clients and not self._is_ending:
             messages, service.to_clients = service.to_clients, []
             self._monitor.sent(messages)
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
@@ -413,7 +436,7 @@ class ReplicaRole(ParticipantOwner):
         if time.monotonic() < self._snapshot_not_before_s or service.state.is_wrong:
             return False
         is_asked = any(slot <= service.applied_slot for slot, _ in self._snapshot_requests)
-        is_due = self._snapshot_store.schedule.is_due(service.replica)
+        is_due = self._snapshot_store.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
 
     def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
@@ -438,8 +461,7 @@ class ReplicaRole(ParticipantOwner):
         if self._service is not None and isinstance(taken, Snapshot) and not taken.faults:
             self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
-            is_eager = self._service.replica.truncation.is_eager
-            if not self._is_trial or (is_eager and self._snapshot_store.has_budget_for(taken)):
+            if not self._is_trial:
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
@@ -466,14 +488,16 @@ class ReplicaRole(ParticipantOwner):
             self._wake_for_alarm(service)
             if applied.verdicts:
                 self._snapshot_not_before_s, self._verdict_slot = 0.0, applied.next_slot
-                self._snapshot_store.schedule.wanted_slot = applied.next_slot
+                self._snapshot_store.schedule.want(applied.next_slot)
         for reply in reads:
             service.answer(reply)
         self._perform()
 
 
 class SnapshotStore:
-    """The snapshots of one replica. Its methods run on the loop, which never waits for the disk.
+    """The snapshots of one replica, and with ``storage=`` its log files.
+
+    The methods run on the loop, which never waits for the disk.
 
     A restarted replica begins from the newest snapshot, and the log below it may be dropped.
     ``serving.transfer.SnapshotSchedule`` decides when one is due; this class writes it.
@@ -489,8 +513,11 @@ class SnapshotStore:
 
         self._files = open_furthest(boot.data_directory(host.scratch), opened)
         self._check_interval_s = boot.config.disk_retry_s
-        self._checked_at_s = self._written_at_s = time.monotonic()
+        self._checked_at_s = self._ticked_at_s = time.monotonic()
         self.schedule = SnapshotSchedule(boot.config)
+        self._boot = boot
+        #: With ``storage=``, the log files, once the first view is decided.
+        self._log: StoredLog | None = None
         self._fail_stop = fail_stop
         #: The disk's tasks, done one at a time, in order.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -504,19 +531,40 @@ class SnapshotStore:
 
     @property
     def fault(self) -> str:
-        """Without ``storage=``, the error that keeps the newest snapshot from being on disk. Otherwise empty."""
-        return self._files.fault if isinstance(self._files, ScratchSnapshots) else ""
+        """The error that keeps the state from being on disk, while the replica goes on. Otherwise empty."""
+        if isinstance(self._files, ScratchSnapshots):
+            return self._files.fault
+        return "" if self._log is None else self._log.fault
 
-    def has_budget_for(self, snapshot: Snapshot) -> bool:
-        """Return whether the replica can afford to write a snapshot that is not due.
+    def logged(self, decisions: Sequence[Decided]) -> None:
+        """Record decided slots, in order."""
+        for decided in decisions:
+            self.schedule.logged(1, len(decided.value))
+        if self._log is not None:
+            self._log.add(decisions)
 
-        Such a snapshot only shortens the replay after a restart. Without ``storage=``, these writes are rate-limited.
-        """
-        budget_bytes = (time.monotonic() - self._written_at_s) * _OPTIONAL_BYTES_PER_S
-        return isinstance(self._files, SnapshotFiles) or len(snapshot.data) <= budget_bytes
+    def is_due(self, replica: Replica) -> bool:
+        """Return whether to take a snapshot for the disk."""
+        return not self._lacks_directory() and self.schedule.is_due(replica)
+
+    def has(self, slot: int) -> bool:
+        """Return whether the disk has a snapshot with every slot below this one."""
+        return self.schedule.durable_slot >= slot and not self.schedule.is_missing and not self._disk_lock.locked()
+
+    def _lacks_directory(self) -> bool:
+        return self._log is not None and bool(self._log.fault)
+
+    async def sync_log(self) -> None:
+        """With ``storage=``, make all logged slots durable. If the disk fails, the role ends."""
+        if self._log is not None:
+            await asyncio.wait([self._begin(self._log.write(time.monotonic(), must_sync=True))])
 
     def tick(self, now_s: float) -> None:
-        """Check now and then whether a snapshot has to be written again."""
+        """Write the log files, and check now and then whether a snapshot has to be written again."""
+        self.schedule.aged(now_s - self._ticked_at_s)
+        self._ticked_at_s = now_s
+        if self._log is not None and self._log.is_due(now_s):
+            self._begin(self._log.write(now_s))
         is_due = now_s - self._checked_at_s >= self._check_interval_s and not self._tasks
         if is_due and isinstance(self._files, ScratchSnapshots):
             self._checked_at_s = now_s
@@ -529,6 +577,10 @@ class SnapshotStore:
     def newest(self) -> bytes | None:
         """Return the snapshot to start from, if any. Call it only after the first view is decided."""
         found = self._files.begin()
+        if isinstance(self._files, SnapshotFiles):
+            log = StoredLog(self._boot, self._files, self.schedule)
+            log.resume(0 if found is None else found[0])
+            self._log = log
         if found is None:
             return None
         slot, data = found
@@ -544,8 +596,7 @@ class SnapshotStore:
 
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
-        if self.schedule.begin(snapshot.slot, learner):
-            self._written_at_s = time.monotonic()
+        if not self._lacks_directory() and self.schedule.begin(snapshot.slot, learner):
             self._begin(self._write(snapshot, kept, self._discards))
 
     def preserve(self) -> None:
@@ -568,22 +619,33 @@ class SnapshotStore:
 
     async def close(self) -> None:
         """Wait for pending disk operations, and unlock the data directory."""
+        await self.sync_log()
+        self._log = None
         if self._tasks:
             await asyncio.wait(self._tasks)  # Their errors go to the role.
         self._files.close()
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._fail_stop.watch(asyncio.get_running_loop().create_task(work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _write(self, snapshot: Snapshot, kept: Callable[[], None], discards: int) -> None:
         async with self._disk_lock:
-            await asyncio.to_thread(self._files.write, snapshot.slot, snapshot.data)
+            await asyncio.to_thread(self._write_file, snapshot)
         self.schedule.written(snapshot.slot, len(snapshot.data))
         if self._discards > discards:  # The snapshot is of the wrong state, and is set aside next.
             self.schedule.discarded()
         self._fail_stop.step(kept)
+
+    def _write_file(self, snapshot: Snapshot) -> None:
+        try:
+            self._files.write(snapshot.slot, snapshot.data)
+        except StorageFailed:
+            if not isinstance(self._files, SnapshotFiles) or self._files.is_intact:
+                raise
+            logger.warning("%s was removed while a snapshot was written", self.directory)  # ``StoredLog`` repairs it.
 
     async def _set_aside(self) -> None:
         async with self._disk_lock:

@@ -512,7 +512,6 @@ class Service:
         self._next_deadline_ns = applied.next_deadline_ns
         self._backlog.applied(applied.next_slot)
         self._overfull, self._last_token = applied.crowded, applied.last_token
-        self.replica.truncation.is_eager = applied.has_user_code  # Keep replays short (Rule R24).
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:

@@ -45,6 +45,11 @@ KEEP_S = 10.0
 
 _LOG_SLOTS = 16384
 _PARTS_OF_FULL_LOG = 4
+#: The average rate of the snapshots that are due by age, 90 MB a day, and the least size that one of them counts as.
+_AGEING_BYTES_PER_S = 1 << 10
+_LEAST_AGEING_BYTES = 8 << 10
+#: The log of a leader grows this many times as much as a follower's before a snapshot is due.
+_LEADER_GROWTH = 4
 
 #: The minimum pause after a trial snapshot (see ``Trials``).
 _TRIAL_INTERVAL_S = 1.0
@@ -230,13 +235,17 @@ class SnapshotSchedule:
       executed again after a restart.
     - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
       never: a full log takes no more commands, and is kept until snapshots cover it.
+    - When the last snapshot is old for its size: after 8 s for a small state, after 33 minutes for 2 MB. This keeps the
+      replay after a crash short (Rule R24), even if the log grows slowly.
     - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
     - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
       start from such a disk alone.
-    - After a verdict, so that a restart does not run into its fault again.
+    - Until ``wanted_slot`` is reached: after a verdict, so that a restart does not run into its fault again; after a
+      gap in the log files; and at an orderly stop.
     - When the last snapshot was removed or could not be written (``is_missing``).
 
     The leader takes these snapshots only if fewer than two other replicas can, because pickling delays everything else.
+    With ``storage=`` its disk must restore the ensemble like any other, so it takes some all the same (Rule R15).
     """
 
     def __init__(self, config: Config) -> None:
@@ -253,6 +262,16 @@ class SnapshotSchedule:
         self._log_bytes = 0
         self._value_bytes = 0
         self._is_writing = False
+        self._has_log_files = bool(config.storage)
+        self._age_s = 0.0
+
+    def want(self, slot: int) -> None:
+        """Make snapshots due until the disk has one with every slot below this one."""
+        self.wanted_slot = max(self.wanted_slot, slot)
+
+    def aged(self, passed_s: float) -> None:
+        """Record that time has passed."""
+        self._age_s += passed_s
 
     def found(self, slot: int, size_bytes: int) -> None:
         """Record that the disk holds a snapshot of this slot."""
@@ -270,12 +289,13 @@ class SnapshotSchedule:
             return truncation.applied_slot >= self.durable_slot
         if self._is_writing or truncation.applied_slot <= self.durable_slot:
             return False
+        is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _LEAST_AGEING_BYTES)
+        growth = self._log_bytes / max(self._last_bytes, self._least_bytes)
         if replica.is_leader and truncation.present(view) >= COPIES:
-            return False
-        has_grown = self._log_bytes >= max(self._last_bytes, self._least_bytes)
+            return self._has_log_files and (is_old or growth >= _LEADER_GROWTH or self.durable_slot < self.wanted_slot)
         fills_up = self._value_bytes >= self._most_bytes  # Measured like the limit of the log.
         needed_slot = max(view.first_slot, replica.learner.first_slot, self.wanted_slot)
-        return has_grown or fills_up or self.durable_slot < needed_slot
+        return growth >= 1 or is_old or fills_up or self.durable_slot < needed_slot
 
     def begin(self, slot: int, learner: Learner) -> bool:
         """Return whether a snapshot of this slot should be written. If so, record that the write has begun.
@@ -286,7 +306,7 @@ class SnapshotSchedule:
         if self._is_writing or not is_newer:
             return False
         self._is_writing, self.is_missing = True, False
-        self._log_bytes = self._value_bytes = 0
+        self._log_bytes, self._value_bytes, self._age_s = 0, 0, 0.0
         self.logged(*learner.grown_since(slot))
         return True
 
@@ -298,7 +318,7 @@ class SnapshotSchedule:
     def discarded(self) -> None:
         """Record that the disk has no usable snapshot; the next one is due at once."""
         self.durable_slot, self._last_bytes = 0, 0
-        self._log_bytes = self._least_bytes
+        self._log_bytes = _LEADER_GROWTH * self._least_bytes
 
 
 class Trials:

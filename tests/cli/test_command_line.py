@@ -138,7 +138,7 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
     """A relative path is relative to the command's working directory, not to that of the roles."""
     asked: list[str] = []
 
-    def recovered(_: str, *, source: str | None, **settings: Any) -> SimpleNamespace:
+    def recovered(_: str, *, source: str | None, force: bool, **settings: Any) -> SimpleNamespace:
         asked.append(config_of(**settings).storage)
         return SimpleNamespace(id="e")
 

@@ -109,9 +109,11 @@ def test_recover_from_a_backup_logs_how_many_slots_are_lost(
         counter.increment()
     with pytest.raises(concoord.ConfigurationError, match="no such file"):
         concoord.recover(old.name, source=tmp_path / "nothing")
+    with pytest.raises(concoord.ConfigurationError, match=r"is healthy.*force=True"):
+        concoord.recover(old.name, source=tmp_path / "backup")
     assert old.status().is_healthy
     with caplog.at_level(logging.WARNING):
-        new = concoord.recover(old.name, source=tmp_path / "backup")
+        new = concoord.recover(old.name, source=tmp_path / "backup", force=True)
     (found,) = re.findall(r"(\d+) slots further, at slot (\d+)", caplog.text)
     further, reached = map(int, found)
     assert reached - further == slot
@@ -139,7 +141,7 @@ def test_init_refuses_an_ensemble_whose_recovery_was_interrupted(
             os._exit(9)
 
         actors.seed = seed_and_die
-        concoord.recover(name, source=backup)
+        concoord.recover(name, source=backup, force=True)
         """,
         name=old.name,
         backup=str(tmp_path / "backup"),

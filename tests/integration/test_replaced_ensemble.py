@@ -139,7 +139,7 @@ def check(resident: Any, value: int, handle: Any) -> None:
 def test_a_process_finds_the_new_ensemble_after_recover(resident: Any, tmp_path: Path) -> None:
     concoord.backup(tmp_path / "backup", "replaced")
     concoord.shutdown("replaced")
-    new = concoord.recover("replaced", source=tmp_path / "backup", **SMALL)
+    new = concoord.recover("replaced", source=tmp_path / "backup", force=True, **SMALL)
     check(resident, 1, concoord.get("counter", ensemble=new.name))
 
 

@@ -29,7 +29,7 @@ class RestoredLog(Log):
         self.batches.append(batch)
         self.applied, other = outcomes
         assert comparable(self.applied.replies) == comparable(other.replies)
-        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": [], "has_user_code": False}  # No state.
+        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": []}  # No state.
         assert replace(self.applied, **local) == replace(other, **local)
         return self.applied.replies
 

@@ -284,6 +284,27 @@ def test_the_leader_takes_no_snapshots_while_two_others_are_present() -> None:
     assert not grown().is_due(leading(1, 2))
 
 
+def test_with_storage_the_leader_takes_a_few_snapshots_for_its_own_disk() -> None:
+    schedule = SnapshotSchedule(Config(snapshot_log_bytes=1000, storage="/data"))
+    schedule.logged(1, 3999)
+    assert not schedule.is_due(leading(1, 2))
+    schedule.logged(1, 1)
+    assert schedule.is_due(leading(1, 2))
+
+
+def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() -> None:
+    schedule, count = SnapshotSchedule(Config(storage="/data")), 0
+    one = follower()
+    for second in range(1, 86400):
+        one.truncation.applied_slot = 2 * second
+        schedule.logged(2, 200)
+        schedule.aged(1.0)
+        if schedule.is_due(one) and schedule.begin(2 * second, EMPTY):
+            schedule.written(2 * second, 2_000_000)
+            count += 1
+    assert 25 < count < 50
+
+
 def test_the_leader_takes_snapshots_while_fewer_than_two_others_are_present() -> None:
     """Two disks must hold a snapshot before another view change can come while a replica is away."""
     assert grown().is_due(leading(1))

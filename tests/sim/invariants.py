@@ -8,9 +8,11 @@ from __future__ import annotations
 import math
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
+from concoord_ray.disk.log_files import read_saved
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
@@ -346,6 +348,25 @@ class HistoryIsOnDisk:
 
     def _holding(self, view: View, slot: int) -> int:
         return sum(self._saved.get(index, 0) >= slot for index in view.replicas)
+
+
+class AnyDiskRestoresAPrefix:
+    """With ``storage=``, one replica's directory restores a prefix of the decided log, at any moment.
+
+    Soon after all is healed, that prefix has all that the replica has executed.
+    """
+
+    def check(self, directory: Path, decided: Mapping[int, bytes]) -> int:
+        """Check the state in a directory, and return the slot at which it ends."""
+        saved = read_saved(directory)
+        if saved is None:
+            return 0
+        if saved.first_slot and saved.first_slot - 1 not in decided:
+            raise Broken(self, f"{directory.name} has a snapshot of slot {saved.first_slot}, beyond the decided log")
+        for slot, value in enumerate(saved.values, saved.first_slot):
+            if decided.get(slot) != value:
+                raise Broken(self, f"{directory.name} has {_brief(value)} in slot {slot}, which was not decided")
+        return saved.next_slot
 
 
 class SameExecution:

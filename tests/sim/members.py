@@ -47,7 +47,7 @@ from concoord_ray.serving.divergence import Comparison
 from concoord_ray.store.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
-from tests.sim.invariants import Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
+from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process
 from tests.sim.storage_faults import read_image, write_image
 from tests.support.payloads import joined
@@ -109,8 +109,6 @@ class WatchedAcceptor(Acceptor):
 class WatchedStorage(DurableStorage):
     """The files of an acceptor. The death of its process leaves them as they are."""
 
-    _is_closed = False
-
     @classmethod
     def open(cls, *arguments: Any, **more: Any) -> WatchedStorage:
         storage = super().open(*arguments, **more)
@@ -124,11 +122,6 @@ class WatchedStorage(DurableStorage):
         for record in records:
             if not isinstance(record, Manifest):
                 process.watch.became_durable(process.member, record)
-
-    def close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            super().close()
 
     def die(self) -> None:
         """End without tidying up, as closing would."""
@@ -145,6 +138,7 @@ class WatchedSnapshots(SnapshotFiles):
         super().__init__(*arguments, **more)
         self._is_closed = False
         Process.current.at_exit.append(self.close)
+        AnyDiskRestoresAPrefix().check(self.directory, Process.current.watch.slots.decided)
 
     def newest(self) -> tuple[int, bytes] | None:
         found = super().newest()

@@ -18,6 +18,7 @@ from unittest.mock import PropertyMock, patch
 
 import msgspec
 
+from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.scratch import Journal
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
@@ -334,6 +335,14 @@ def _counts_at_once(original: Any) -> Any:
     return begin
 
 
+def _keeps_one_segment(original: Any) -> Any:
+    def append(self: LogFiles, segment: Any) -> None:
+        self.drop_below(NEVER)
+        original(self, segment)
+
+    return append
+
+
 def _only_when_grown(original: Any) -> Any:
     def is_due(self: SnapshotSchedule, replica: Replica) -> bool:
         return self._log_bytes >= max(self._last_bytes, self._least_bytes) and bool(original(self, replica))
@@ -418,6 +427,13 @@ VIEWS = (
 )
 
 DISKS = (
+    Mutant(
+        "a replica deletes log files that no snapshot covers",
+        Kind.FULL,
+        lambda: patch.object(LogFiles, "append", _keeps_one_segment(LogFiles.append)),
+        frozenset({"AnyDiskRestoresAPrefix"}),
+        20,
+    ),
     Mutant(
         "the log is truncated before any snapshot is on disk",
         Kind.PROTOCOL,

@@ -32,7 +32,7 @@ from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import replica, supervisor
+from concoord_ray.roles import replica, stored_log, supervisor
 from concoord_ray.serving import transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
@@ -467,6 +467,7 @@ _TIMES = (
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (replica, "SNAPSHOT_RETRY_S", 0.3),
     (transfer, "SNAPSHOT_RETRY_S", 0.3),
+    (stored_log, "WRITE_INTERVAL_S", 0.3),
     (transfer, "_TRIAL_INTERVAL_S", 0.1),
 )
 

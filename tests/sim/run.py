@@ -22,7 +22,7 @@ from tests.sim.final_checks import (
     OnlyTheBugIsQuarantined,
 )
 from tests.sim.full_stack import FullStack
-from tests.sim.invariants import Broken
+from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
 from tests.sim.protocol import ProtocolOnly
 from tests.sim.scenario import Kind, Scenario, draw
 
@@ -145,6 +145,21 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     outcome.counts["expired"] = len(ended_ns)
     if scenario.is_calm:
         NoFailureWithoutFaults().check(record, cluster.watch.counts["elections"])
+    if scenario.is_synced:
+        _await_disks(cluster, scenario)
+
+
+def _await_disks(cluster: FullStack, scenario: Scenario) -> None:
+    """Check that the disk of each replica of the view soon restores all that the replica has executed by now."""
+    invariant, decided = AnyDiskRestoresAPrefix(), cluster.watch.slots.decided
+    lives = [life for life in cluster.replicas.values() if life.has_begun and life.replica.view.has(life.me)]
+    behind = {life.role._snapshot_store.directory: life.replica.truncation.applied_slot for life in lives}
+    for _ in range(round(scenario.patience_s / _SLICE_S)):
+        behind = {path: slot for path, slot in behind.items() if invariant.check(path, decided) < slot}
+        if not behind:
+            return
+        cluster.world.run(_SLICE_S)
+    raise Broken(invariant, f"{[path.name for path in behind]} do not reach the slots {list(behind.values())}")
 
 
 def _settle(cluster: FullStack, scenario: Scenario) -> None:

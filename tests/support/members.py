@@ -11,6 +11,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from concoord_ray.classic.ticket import Ticket
@@ -47,6 +48,8 @@ class Members:
         self.scratch = tempfile.TemporaryDirectory(prefix="concoord-members-")
         self._secret = os.urandom(32)
         self._loop = asyncio.new_event_loop()
+        self._threads = ThreadPoolExecutor()
+        self._loop.set_default_executor(self._threads)
         self._thread = threading.Thread(target=self._loop.run_forever, name="members", daemon=True)
         self._thread.start()
         self._view: asyncio.Future[View] = self._loop.create_future()
@@ -77,6 +80,26 @@ class Members:
     def stop(self, role: Role, index: int) -> None:
         """Stop a member."""
         self._run(self.roles.pop((role, index)).stop())
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let no member take a step during a block. The work that their threads have begun ends first."""
+        is_paused, may_go_on = threading.Event(), threading.Event()
+
+        async def pause() -> None:
+            threads = ThreadPoolExecutor()
+            before, self._threads = self._threads, threads
+            self._loop.set_default_executor(threads)
+            before.shutdown()
+            is_paused.set()
+            may_go_on.wait(PATIENCE_S)
+
+        asyncio.run_coroutine_threadsafe(pause(), self._loop)
+        try:
+            assert is_paused.wait(PATIENCE_S)
+            yield
+        finally:
+            may_go_on.set()
 
     def close(self) -> None:
         """Stop the client and all members."""

@@ -149,6 +149,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "announce_view", lambda *_: None)
     monkeypatch.setattr(actors, "kill", it.running.discard)
     monkeypatch.setattr(actors, "delete_scratch", lambda _: None)
+    monkeypatch.setattr(actors, "save_storage", lambda _: None)
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(actors, "group_names", lambda _: [])

@@ -1,0 +1,121 @@
+"""The decided log in a replica's directory. With the snapshots beside it, that one directory restores the ensemble.
+
+A file ``log-SLOT`` has appended segments (``protocol.segments``) from that slot on. A new file begins with each
+process, after each snapshot, and after a gap. Consensus does not depend on these files: they are read only when too
+few acceptors are left.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+from concoord_ray.disk.files import machine_faults, newest_first, read_file, slot_of, sync, sync_directory
+from concoord_ray.errors import StorageCorrupt
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.segments import Segment, decode_segments, encode_segment
+
+logger = logging.getLogger(__name__)
+
+_NAME = re.compile(r"log-\d{20}")
+
+
+class LogFiles:
+    """The log files in a directory that the caller has locked. Methods raise ``StorageFailed``. Not thread-safe."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        #: The file that is appended to, and the slot after its last.
+        self._path: Path | None = None
+        self._next_slot = 0
+        self._is_synced = True
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the file that was last appended to is still there."""
+        return self._path is None or os.path.exists(self._path)
+
+    def resume(self, snapshot_slot: int) -> int:
+        """Return the slot at which the log after a snapshot ends, and delete the files that begin there or later."""
+        with machine_faults(self._directory):
+            end = max((each.next_slot for each in _segments(self._directory, snapshot_slot)), default=snapshot_slot)
+            for path in _oldest_first(self._directory):
+                if slot_of(path) >= end:
+                    path.unlink()
+        return end
+
+    def append(self, segment: Segment) -> None:
+        """Write a segment. It survives the death of this process at once, and a power failure after ``sync``."""
+        if self._path is None or segment.first_slot != self._next_slot:
+            self.end_file()
+            self._path = self._directory / f"log-{segment.first_slot:020}"
+        with machine_faults(self._path), open(self._path, "ab", opener=_open) as file:
+            file.write(encode_segment(segment))
+        self._next_slot, self._is_synced = segment.next_slot, False
+
+    def sync(self) -> None:
+        """Make all appended segments durable."""
+        if self._path is not None and not self._is_synced and self.is_intact:
+            with machine_faults(self._path), self._path.open("ab") as file:
+                sync(file.fileno())
+                sync_directory(self._directory)
+        self._is_synced = True
+
+    def end_file(self) -> None:
+        """Sync the present file. The next segment begins another."""
+        self.sync()
+        self._path = None
+
+    def drop_below(self, slot: int) -> None:
+        """Delete the files that have only slots below this one, and end the present file, so that it can follow."""
+        self.end_file()
+        with machine_faults(self._directory):
+            for path, following in pairwise(_oldest_first(self._directory)):
+                if slot_of(following) <= slot:
+                    path.unlink()
+
+
+def read_saved(directory: Path) -> SavedState | None:
+    """Return the newest sound snapshot in a replica's directory, with the log after it up to the first gap or damage.
+
+    Returns None if there is neither a snapshot nor a log from slot 0. The replica may be running. Raises
+    ``StorageError`` if the files cannot be read, or are of another format.
+    """
+    with machine_faults(directory):
+        for path in newest_first(directory):
+            try:
+                saved = SavedState.of(read_file(path)[1])
+            except StorageCorrupt as error:
+                logger.warning("%s", error)
+            else:
+                return saved.extended(_segments(directory, saved.first_slot), str(directory))
+        segments = list(_segments(directory, 0))
+    return SavedState(segments[0].ensemble).extended(segments, str(directory)) if segments else None
+
+
+def _segments(directory: Path, slot: int) -> Iterator[Segment]:
+    """Yield the segments that continue the log from a slot on. A file counts up to its first damaged segment."""
+    paths = _oldest_first(directory)
+    for path, following in zip(paths, [*paths[1:], None], strict=False):
+        if following is not None and slot_of(following) <= slot:
+            continue
+        with suppress(StorageCorrupt, FileNotFoundError):  # A crash has cut it off; its replica has just dropped it.
+            for segment in decode_segments(path.read_bytes(), str(path)):
+                if segment.first_slot > slot:
+                    return
+                if segment.next_slot > slot:
+                    slot = segment.next_slot
+                    yield segment
+
+
+def _oldest_first(directory: Path) -> list[Path]:
+    return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
+
+
+def _open(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
