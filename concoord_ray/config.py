@@ -76,6 +76,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     cancel_timeout_s: float = 3.0
     #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
     method_timeout_s: float = 30.0
+    #: A call that runs for so long counts as slow: the log, the status and the timeouts of other calls name its method.
+    slow_method_s: float = 0.1
 
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.

@@ -33,7 +33,7 @@ from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
-from concoord_ray.runtime.signatures import method_help, signature_of
+from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -131,7 +131,7 @@ class Method(Generic[P, R]):
         by then; use its own argument, ``wait(timeout=...)``, which takes the lock again.
 
         If there is no confirmation within ``cancel_timeout_s``, because there is no leader or a slow method delays it,
-        OutcomeUnknown is raised: the call may have been executed, or may still be.
+        OutcomeUnknown is raised: the call may have been executed, or may still be. The error names the slow method.
 
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
         effect on a call that is merely slow.
@@ -160,7 +160,10 @@ class Method(Generic[P, R]):
             args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_attachment().client
         command = self._command(client, args, kwargs)
-        result: R = client.call(command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags)
+        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
+        result: R = client.call(
+            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags, wait_s=wait_s
+        )
         return result
 
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -178,8 +181,9 @@ class Method(Generic[P, R]):
         if window.is_full and not self._flags & GIVES_BACK:
             await window.turn()
         command = self._command(client, args, kwargs, owner=owner)
+        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         result: R = await client.call_async(
-            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags
+            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags, wait_s=wait_s
         )
         return result
 
@@ -211,7 +215,8 @@ class Method(Generic[P, R]):
         attachment = self._handle.concoord_attachment()
         used: list[Any] = [self._handle]
         command = self._command(attachment.client, args, kwargs, used)
-        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s)
+        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
+        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s)
         if values and self._key is not None:
             return start_for_ref(attachment, call, values, used, functools.partial(self._key_of_values, args, kwargs))
         return start_for_ref(attachment, call, values, used)
@@ -224,6 +229,9 @@ class Method(Generic[P, R]):
 
         named = {name: fill(argument) for name, argument in kwargs.items()}
         return call_key(self._key or "", self._handle.concoord_info(), self._name, tuple(map(fill, args)), named)
+
+    def _wait_s(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float | None:
+        return longest_wait_s(self._handle.concoord_info(), self._name, args, kwargs)
 
     def _command(
         self,

@@ -38,6 +38,7 @@ from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup,
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.directory import Directory
 from concoord_ray.runtime.introspection import text_of
+from concoord_ray.runtime.signatures import longest_wait_s
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -281,7 +282,8 @@ class Proxy(ObjectManager, Reference):
         def submit(target: _ProxiedObject, client: Client) -> Future[Any]:
             flags = target.flags.get(method, MethodFlag.PLAIN)
             command = target.command(client, method, args, kwargs)
-            return client.submit(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags)
+            wait_s = longest_wait_s(target.info, method, args, kwargs)
+            return client.submit(command, readonly=bool(flags & MethodFlag.READONLY), flags=flags, wait_s=wait_s)
 
         return self._concoord_ask(submit)
 
@@ -354,7 +356,8 @@ def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
 def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     flags = target.flags.get(method, MethodFlag.PLAIN)
     command = target.command(client, method, args, kwargs)
-    return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags))
+    wait_s = longest_wait_s(target.info, method, args, kwargs) if flags else None
+    return client.call(command, readonly=bool(flags and flags & MethodFlag.READONLY), flags=int(flags), wait_s=wait_s)
 
 
 def _find_object(client: Client, name: str) -> ObjectInfo:

@@ -242,6 +242,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields["stays_on_head"] = status.stays_on_head
     fields["nodes_kept_alive"] = list(status.nodes_kept_alive)
     fields["notes"] = list(status.notes)
+    fields["load"] = msgspec.to_builtins(status.load)
     fields["problem"] = problem_of(status) or None
     fields["faults"] = faults_of(status)
     fields["leader"] = None if status.leader is None else plain(status.leader)
@@ -261,7 +262,10 @@ def status_as_text(status: EnsembleStatus) -> str:
         )
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
-    lines += [f"Note: {note}" for note in status.notes]
+    if (load := status.load).methods:
+        shares = ", ".join(f"{printable(each.method)} {each.share:.0%}" for each in load.methods)
+        lines.append(f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}.")
+    lines += [f"Note: {printable(note)}" for note in status.notes]
     return "\n".join([headline, *lines, *map(printable, faults_of(status))])
 
 

@@ -140,11 +140,19 @@ class PendingCall:
     #: The time at which the call times out, by ``time.monotonic``, and the timer that is set for that time.
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
+    #: For how long the method itself waits at most, as in ``acquire(timeout=1)``, and the timer that watches over that.
+    wait_s: float | None = None
+    wait_timer: asyncio.TimerHandle | None = None
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
     retry_until_s: float | None = None
 
     def __init__(
-        self, command: Command, readonly: bool = False, flags: int = 0, timeout_s: float | None = None
+        self,
+        command: Command,
+        readonly: bool = False,
+        flags: int = 0,
+        timeout_s: float | None = None,
+        wait_s: float | None = None,
     ) -> None:
         """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up."""
         self.command = command
@@ -152,6 +160,8 @@ class PendingCall:
         self.flags = flags
         if timeout_s is not None:
             self.deadline_s = time.monotonic() + timeout_s
+        if wait_s is not None:
+            self.wait_s = wait_s
 
     def end(self, ending: Ending) -> None:
         """Record how the call ended, and wake its caller. Only the first ending counts."""
@@ -159,6 +169,8 @@ class PendingCall:
             self.ending = ending
             if self.timer is not None:
                 self.timer.cancel()
+            if self.wait_timer is not None:
+                self.wait_timer.cancel()
             on_end, self.on_end = self.on_end, None
             if on_end is not None:
                 on_end(self)

@@ -232,13 +232,23 @@ class Client:
         self.begin(call)
         return may_wait and call.wait(wait_s)
 
-    def call(self, command: Command, *, readonly: bool = False, timeout_s: float | None = None, flags: int = 0) -> Any:
+    def call(
+        self,
+        command: Command,
+        *,
+        readonly: bool = False,
+        timeout_s: float | None = None,
+        flags: int = 0,
+        wait_s: float | None = None,
+    ) -> Any:
         """Make a call and wait for its result. A timeout or an interrupt (Ctrl-C) cancels the call.
 
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
+
+        ``wait_s`` is the limit that the call's arguments set to its wait (``runtime.signatures.longest_wait_s``).
         """
-        call = PendingCall(command, readonly, flags, timeout_s)
+        call = PendingCall(command, readonly, flags, timeout_s, wait_s)
         try:
             self.run(call)
             return call.result()
@@ -247,10 +257,16 @@ class Client:
             raise
 
     async def call_async(
-        self, command: Command, *, readonly: bool = False, timeout_s: float | None = None, flags: int = 0
+        self,
+        command: Command,
+        *,
+        readonly: bool = False,
+        timeout_s: float | None = None,
+        flags: int = 0,
+        wait_s: float | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        call, window = PendingCall(command, readonly, flags, timeout_s), self.windows[flags & PARKS]
+        call, window = PendingCall(command, readonly, flags, timeout_s, wait_s), self.windows[flags & PARKS]
         try:
             window.enter(call)
             ended = call.awaitable()
@@ -263,9 +279,11 @@ class Client:
         finally:
             window.leave(call)
 
-    def submit(self, command: Command, *, readonly: bool = False, flags: int = 0) -> Future[Any]:
+    def submit(
+        self, command: Command, *, readonly: bool = False, flags: int = 0, wait_s: float | None = None
+    ) -> Future[Any]:
         """Make a call without waiting. Any thread may use the future; ``future.cancel()`` cancels the call."""
-        call, window = PendingCall(command, readonly, flags), self.windows[flags & PARKS]
+        call, window = PendingCall(command, readonly, flags, None, wait_s), self.windows[flags & PARKS]
         future: Future[Any] = Future()
 
         def ended(call: PendingCall) -> None:

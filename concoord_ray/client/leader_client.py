@@ -11,7 +11,7 @@ from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplic
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.messages import Busy, Kept, Leading, NotLeader, Reply
+from concoord_ray.protocol.messages import Busy, HeldUp, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.participant import Participant, ParticipantOwner
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
@@ -113,7 +113,7 @@ class LeaderClient(ParticipantOwner):
         for message in messages:
             if type(message) is Kept:
                 self.kept(message)
-            if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept)):
+            if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
         self.perform()
 

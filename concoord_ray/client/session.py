@@ -24,6 +24,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Union
@@ -36,6 +37,7 @@ from concoord_ray.protocol.commands import Acknowledge, Command, Entry, OpenSess
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.protocol.messages import (
     Busy,
+    HeldUp,
     KeepAlive,
     Kept,
     Leading,
@@ -283,6 +285,10 @@ class RequestSender:
         self.leader: int | None = None
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
+        #: The time of the last reply to a command, and that command's seq.
+        self._replied_at_s, self._replied_seq = -math.inf, 0
+        #: The slow method that each replica has last reported, by its index.
+        self._in_the_way: dict[int | None, str] = {}
         self._config = config
         self._max_payload_bytes = config.max_payload_bytes
         self._leadership = Leadership(config, now_s, unreachable)
@@ -302,6 +308,11 @@ class RequestSender:
     def unanswered(self) -> int:
         """Number of unanswered requests."""
         return len(self._pending)
+
+    @property
+    def in_the_way(self) -> str:
+        """The slow method behind which calls wait, as far as the leader has said; else empty."""
+        return self._in_the_way.get(self.leader, "")
 
     def leaderless_s(self, now_s: float) -> float:
         """Return for how many seconds there has been no leader; 0 if there is one."""
@@ -343,6 +354,10 @@ class RequestSender:
         pending = self._pending.get((session, seq))
         return pending is not None and pending.may_have_run
 
+    def is_catching_up(self, seq: int, since_s: float) -> bool:
+        """Return whether the leader has answered a command before ``seq`` lately, and no slow method holds it up."""
+        return self._replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
+
     def forget(self, session: int, seq: int) -> None:
         """Drop a request whose reply nobody waits for any more."""
         pending = self._pending.pop((session, seq), None)
@@ -365,13 +380,18 @@ class RequestSender:
             if self._pending.pop((message.session, message.seq), None) is not None:
                 self.endings.append(message)
                 self._busy_since_s = None
+                if message.seq > 0 and message.session:
+                    self._replied_at_s, self._replied_seq = now_s, message.seq
                 if self._waiting:
                     self._send_waiting(1)
             if index == self.leader:  # Nothing changes about who leads.
                 self._leadership.heard(index, now_s)
                 return
         elif isinstance(message, Leading):
+            self._in_the_way.pop(index, None)
             self._leadership.leads(index, now_s)
+        elif isinstance(message, HeldUp):
+            self._in_the_way[index] = message.method
         elif isinstance(message, NotLeader):
             self._leadership.follows(index, message.leader, now_s, has_quorum=message.has_quorum)
         elif isinstance(message, Busy):

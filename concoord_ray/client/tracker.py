@@ -7,6 +7,9 @@ ARCHITECTURE.md draws the states. Invariants:
   has cancelled it: an acknowledged grant cannot be taken back.
 - A release, and the session's own commands, are retried until they are answered, whatever their callers were told.
 
+A method's own timeout, as in ``acquire(timeout=1)``, is an event in the log, and so waits for the executor like any
+call. If its answer is late, the tracker sends ``EndWait``. If that is not answered either, it gives the call up.
+
 All of this runs on the client's loop, except for the methods marked as callable from any thread.
 """
 
@@ -63,6 +66,7 @@ from concoord_ray.protocol.commands import (
     CloseSession,
     Command,
     EndTask,
+    EndWait,
     Entry,
     HandleRef,
     Keep,
@@ -83,6 +87,11 @@ IDLE_TICKS = 3
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
 
+#: Shares of ``cancel_timeout_s`` after a timeout: when ``EndWait`` is sent, and when the call is given up. The rest is
+#: for timers that are late, and for waking the caller.
+_END_WAIT_AT = 0.2
+_GIVE_UP_AT = 0.9
+
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
 _EXPIRED = (
     "This process was silent for longer than its lease, or an operator ended its session, and what it held was "
@@ -96,9 +105,10 @@ _LOST = (
 )
 _UNCONFIRMED = (
     "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
-    "executed, or may yet be. The cancellation is still retried, and releases any grant. concoord.status() shows the "
-    "leader and what it is executing; check the object before a retry."
+    "executed, or may yet be. The cancellation is still retried, and releases any grant. Check the object before a "
+    "retry."
 )
+_NO_EFFECT = "The call timed out. It has no effect: a retry is safe."
 
 
 class CallTracker(LeaderClient):
@@ -167,6 +177,8 @@ class CallTracker(LeaderClient):
         if call.state is NEW:
             if call.deadline_s is not None:
                 self.set_timer(call)
+            if call.wait_s is not None:
+                self._watch_wait(call, call.wait_s + _END_WAIT_AT * self._config.cancel_timeout_s)
             self._send(call)
 
     def set_timer(self, call: PendingCall) -> None:
@@ -188,12 +200,10 @@ class CallTracker(LeaderClient):
         if call.flags & GIVES_BACK:
             call.fail(self._late())
         elif entry is not None and self.requests.may_have_run(entry.session, entry.seq):
-            self._timed_out[call] = time.monotonic() + self._config.cancel_timeout_s
+            self._timed_out[call] = time.monotonic() + _GIVE_UP_AT * self._config.cancel_timeout_s
             self._send_own(Cancel(entry.seq, timed_out=True), entry.session)
         else:
-            why = f" {self.requests.absence()}" if self.requests.leader is None else ""
-            call.fail(CallTimeout(f"The call timed out. It has no effect: a retry is safe.{why}"))
-            self._finish(call)
+            self._give_up(call)
 
     def cancel(self, call: PendingCall) -> None:
         """Cancel a call whose result is no longer wanted. A parked call stops waiting, and a grant is given back.
@@ -304,12 +314,14 @@ class CallTracker(LeaderClient):
             call.state, self._queued[call], self.newest = QUEUED, None, call
             self.open_session()
 
-    def _send_own(self, command: Command, session: int | None) -> None:
-        """Send a command that no caller waits for, such as ``Cancel``. Do nothing if ``session`` has ended."""
-        if session is not None and session == self.session_id:
-            call = PendingCall(command, flags=GIVES_BACK)
-            call.session, call.ending = session, NO_RESULT  # Nobody waits for it.
-            self._send(call)
+    def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
+        """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
+        if session is None or session != self.session_id:
+            return None
+        call = PendingCall(command, flags=GIVES_BACK)
+        call.session, call.ending = session, NO_RESULT  # Nobody waits for it.
+        self._send(call)
+        return call
 
     @override
     def ended(self, ending: Ending) -> None:
@@ -402,6 +414,54 @@ class CallTracker(LeaderClient):
             f"caller holds by then. This process keeps retrying until it is executed, or until the process ends, which "
             f"releases all that it holds.{why} concoord.status() shows the leader."
         )
+
+    # Timeouts that the ensemble does not answer.
+
+    def _watch_wait(
+        self, call: PendingCall, after_s: float, give_up_at_s: float | None = None, end_wait: PendingCall | None = None
+    ) -> None:
+        """Run ``_check_wait`` after some time, unless the call has ended by then."""
+
+        def check() -> None:
+            left_s = (_GIVE_UP_AT - _END_WAIT_AT) * self._config.cancel_timeout_s
+            self._check_wait(call, give_up_at_s or time.monotonic() + left_s, end_wait)
+            self.perform()
+
+        if call.ending is None:
+            call.wait_timer = asyncio.get_running_loop().call_later(after_s, self.participant.fail_stop.step, check)
+
+    def _check_wait(self, call: PendingCall, give_up_at_s: float, end_wait: PendingCall | None) -> None:
+        """Handle a call that is unanswered although its method's own timeout is over.
+
+        Once its ``end_wait`` is executed, the call may wait on for something else, as ``Condition.wait`` does for its
+        lock. And a call is not given up while it is only behind a burst of quick calls of this process.
+        """
+        if end_wait is not None and end_wait.state is DONE:
+            return
+        now_s, entry, pause_s = time.monotonic(), call.entry, _END_WAIT_AT * self._config.cancel_timeout_s
+        if entry is not None and self.requests.is_catching_up(entry.seq, now_s - pause_s):
+            self._watch_wait(call, pause_s, max(give_up_at_s, now_s + pause_s), end_wait)
+        elif now_s < give_up_at_s:
+            if end_wait is None and entry is not None:
+                end_wait = self._send_own(EndWait(entry.seq), entry.session)
+            self._watch_wait(call, min(pause_s, give_up_at_s - now_s), give_up_at_s, end_wait)
+        else:
+            self._give_up(call)
+
+    def _give_up(self, call: PendingCall) -> None:
+        """Fail a call that has timed out, and say what is in its way. Cancel it if it may have been executed."""
+        requests, entry = self.requests, call.entry
+        why = "concoord.status() shows the leader and what it is executing."
+        if requests.leader is None:
+            why = str(requests.absence())
+        elif requests.in_the_way:
+            why = f"It waited behind {requests.in_the_way}: an ensemble executes one call at a time."
+        if entry is not None and requests.may_have_run(entry.session, entry.seq):
+            call.fail(OutcomeUnknown(f"{_UNCONFIRMED} {why}"))
+            self.cancel(call)
+        else:
+            call.fail(CallTimeout(f"{_NO_EFFECT} {why}"))
+            self._finish(call)
 
     # The session.
 
@@ -515,8 +575,7 @@ class CallTracker(LeaderClient):
                 return
             del self._timed_out[call]
             if call.ending is None:
-                call.fail(OutcomeUnknown(_UNCONFIRMED))
-                self.cancel(call)
+                self._give_up(call)
 
     def _end_tasks(self) -> None:
         """Report the Ray tasks that have ended, so that their locks are released. Their queued calls are sent first."""

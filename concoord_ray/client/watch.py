@@ -13,6 +13,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import CallTimeout
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
+from concoord_ray.runtime.signatures import seconds_of
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -38,14 +39,16 @@ class _WatchByCalls(Watch[K, V]):
     def __next__(self) -> Change[K, V]:
         if not self._received:
             client, make = self._watched.concoord_caller()
-            self._received += client.call(make("changes", (self.version, self._timeout_s), {}), flags=PARKS)
+            command = make("changes", (self.version, self._timeout_s), {})
+            self._received += client.call(command, flags=PARKS, wait_s=seconds_of(self._timeout_s))
         return self._take()
 
     @override
     async def __anext__(self) -> Change[K, V]:
         if not self._received:
             client, make = self._watched.concoord_caller()
-            self._received += await client.call_async(make("changes", (self.version, self._timeout_s), {}), flags=PARKS)
+            command = make("changes", (self.version, self._timeout_s), {})
+            self._received += await client.call_async(command, flags=PARKS, wait_s=seconds_of(self._timeout_s))
         return self._take()
 
     def _take(self) -> Change[K, V]:
@@ -64,13 +67,13 @@ class WatchMethod:
     def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
-        latest = client.call(make("version", (), {}))
+        latest = client.call(make("version", (), {}), wait_s=seconds_of(timeout))
         return _WatchByCalls(self._watched, latest if after is None else after, timeout)
 
     async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
-        latest = await client.call_async(make("version", (), {}))
+        latest = await client.call_async(make("version", (), {}), wait_s=seconds_of(timeout))
         return _WatchByCalls(self._watched, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

@@ -11,7 +11,7 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,8 +32,10 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Lookup, Quarantine
+from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.directory import MemberReport, gateway_index
+from concoord_ray.roles.slow_log import ADVICE
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +46,8 @@ _LEAST_ID = 4
 _ROOM_TIMEOUT_S = 10.0
 #: How long a shutdown waits for the gateways to tell all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
+#: The status has a note on a slow method that takes this share of the executor's time.
+_NOTED_SHARE = 0.1
 
 
 def missing_nodes(config: Config, size: Size) -> int:
@@ -463,9 +467,11 @@ class EnsembleStatus:
     stays_on_head: bool = False
     #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
     nodes_kept_alive: tuple[str, ...] = ()
-    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour. Notes do not
-    #: affect ``is_ready``.
+    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour; and one for
+    #: each slow method that holds up other calls. Notes do not affect ``is_ready``.
     notes: tuple[str, ...] = ()
+    #: How busy the leader's executor has been lately, and the methods that took most of its time.
+    load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
 
     @property
     def is_ready(self) -> bool:
@@ -516,6 +522,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         report = reports.get((Role.GATEWAY, node))
         gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
     seen = Observed(plan.config, layout, actors.find_nodes(), reports)
+    load = (furthest and furthest.load) or ExecutorLoad()
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,
@@ -529,16 +536,33 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
-        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values())),
+        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
-        notes=tuple(placement.notes_of(seen)),
+        notes=(*placement.notes_of(seen), *_slow_methods(load)),
+        load=load,
     )
 
 
 def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
     short = sorted((each.member.index, each.memory_warning) for each in reports if each.memory_warning)
     return [f"Replica {index} is short of memory: {warning}" for index, warning in short]
+
+
+def _stalls(reports: Collection[MemberReport]) -> list[str]:
+    """Return a warning for each replica whose executor is stuck where another replica has passed."""
+    furthest = max((each.applied_slot for each in reports), default=0)
+    return [
+        f"The executor of replica {each.member.index}, a child of process {each.pid}, is stuck at slot "
+        f"{each.stuck_slot}, which another replica has passed. If it stays so, it is replaced."
+        for each in reports
+        if each.stuck_slot is not None and each.stuck_slot < furthest
+    ]
+
+
+def _slow_methods(load: ExecutorLoad) -> list[str]:
+    slow = [each for each in load.methods if each.longest_s and each.share >= _NOTED_SHARE]
+    return [f"{each.method} is slow, up to {each.longest_s:.2f} s a call. {ADVICE}" for each in slow]
 
 
 def _member_status(

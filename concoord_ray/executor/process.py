@@ -19,6 +19,7 @@ import socket
 import struct
 import sys
 import threading
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -41,6 +42,8 @@ from concoord_ray.protocol.marker import MARKER, SIZE_BYTES
 _NICENESS = 5
 #: A dying replica's descriptors close one by one. Standard input closes at most this long after the socket.
 _DYING_S = 1.0
+#: The thread in which jemalloc returns memory to the system. A fork works without it. ``import pyarrow`` starts one.
+_ALLOCATOR_THREAD = b"jemalloc_bg_thd\n"
 
 
 _decode = msgspec.msgpack.Decoder(ExecutorRequest).decode
@@ -107,10 +110,16 @@ class _ReplicaLink:
 
 
 def _has_threads() -> bool:
+    """Return whether a library has started a thread that it may miss in a fork."""
     try:
-        return len(os.listdir("/proc/self/task")) > 1
+        threads = list(Path("/proc/self/task").iterdir())
     except OSError:  # Not Linux: only Python's own are known.
         return threading.active_count() > 1
+    names = []
+    for thread in threads:
+        with contextlib.suppress(OSError):  # It has ended.
+            names.append((thread / "comm").read_bytes())
+    return len(names) - names.count(_ALLOCATOR_THREAD) > 1
 
 
 def _has_ended(pid: int) -> bool:

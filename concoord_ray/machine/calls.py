@@ -338,6 +338,14 @@ class Calls(Host):
             return CancelResult.WITHDRAWN
         return CancelResult.APPLIED
 
+    def end_wait(self, session: Session, seq: int) -> Answer:
+        """Bring the timeout of a parked call forward to the next slot. A call without a timeout goes on waiting."""
+        waiter, soon_ns = session.parked.get(seq), self.state.time_ns + 1
+        if waiter is not None and waiter.deadline_ns is not None and waiter.deadline_ns > soon_ns:
+            waiter.deadline_ns = soon_ns
+            self.state.timers.set(waiter)
+        return value(None)
+
     def give_back(self, grants: Sequence[RevocableGrant]) -> None:
         """Undo the grants of a call, the last first."""
         with entered(self.own_context()):

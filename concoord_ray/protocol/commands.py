@@ -216,6 +216,18 @@ class Help(msgspec.Struct, frozen=True, array_like=True):
     returns: str = ""
 
 
+@stored("WaitParameters")
+class WaitParameters(msgspec.Struct, frozen=True, array_like=True):
+    """The parameters by which the caller of a blocking method limits its wait, as in ``threading`` and ``queue``."""
+
+    #: The method's positional parameters.
+    positional: tuple[str, ...] = ()
+    #: The default of ``timeout``, in seconds.
+    timeout_s: float | None = None
+    #: Whether the method waits if the caller gives neither ``blocking`` nor ``block``.
+    blocks: bool = True
+
+
 @stored("About")
 class About(msgspec.Struct, frozen=True, array_like=True):
     """A class's description for processes outside the ensemble."""
@@ -232,6 +244,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     source: bytes = b""
     #: The minor version of the Python that sent it.
     python: int = 0
+    #: By method name, for the blocking methods whose wait can be limited.
+    waits: dict[str, WaitParameters] = {}
 
 
 class Create(_Command, frozen=True, array_like=True, tag=4):
@@ -313,6 +327,15 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
     #: The caller's own ``timeout`` expired: the call ends with CallTimeout, not CallCancelled. The caller still waits
     #: for the outcome, and may have received a grant already. So an earlier grant is not given back.
     timed_out: bool = False
+
+
+class EndWait(_Command, frozen=True, array_like=True, tag=37):
+    """Let call ``seq`` of the entry's own session time out now, if it is parked with a timeout.
+
+    A method's timeout counts from the call's slot. If the call was slow to get there, its caller's time is over sooner.
+    """
+
+    seq: int
 
 
 class Acknowledge(_Command, frozen=True, array_like=True, tag=8):
@@ -462,6 +485,7 @@ Command = Union[
     Delete,
     Call,
     Cancel,
+    EndWait,
     Acknowledge,
     Lookup,
     ListObjects,

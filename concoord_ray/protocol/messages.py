@@ -73,10 +73,16 @@ class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
     seq: int
 
 
+class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
+    """Leader to client: calls wait behind this slow method; empty if they no longer do. Timeouts then name it."""
+
+    method: str
+
+
 class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
     """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
 
     messages: list[Request | Read | Reply]
 
 
-ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst]
+ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, Burst]

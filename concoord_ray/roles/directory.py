@@ -22,6 +22,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
+from concoord_ray.protocol.reports import ExecutorLoad
 
 
 class Boot(msgspec.Struct, frozen=True):
@@ -110,6 +111,10 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     applied_slot: int = 0
     #: Replicas: the user code that has been executing for longer than a moment, as "object.method"; else empty.
     executing: str = ""
+    #: Replicas: the slot that their executor has not got past for an election timeout, else None.
+    stuck_slot: int | None = None
+    #: Replicas: how busy their executor is. Reports to the registries leave this field empty.
+    load: ExecutorLoad | None = None
     #: Replicas: the effects of every slot below this one are on disk.
     durable_slot: int = 0
     #: Replicas: the fault at which their executor waits; else empty.

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import cast
 
 import msgspec
@@ -115,6 +116,13 @@ class ExecutorLink:
     def memory_use(self) -> MemoryUse | None:
         """Measure the memory of the process and of its node. Returns None if that is not possible."""
         return memory_use(self.pid)
+
+    def is_stopped(self) -> bool:
+        """Return whether a signal or a debugger has stopped the process. Only Linux tells."""
+        try:
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1] in (b"T", b"t")
+        except OSError:
+            return False
 
     def cause_of_death(self) -> str:
         """Return how user code has ended the process, for ``Verdict.cause``."""

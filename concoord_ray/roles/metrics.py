@@ -46,6 +46,7 @@ CALLS = Metric("calls_total", "Commands and reads answered.", "outcome", ("retur
 REFUSALS = Metric("refusals_total", "Calls refused with an error, or put off (Busy).", "reason", ("Busy", *_ERRORS))
 COMMIT_DURATION = Metric("commit_duration_seconds", "Time from proposal to execution of a slot.", buckets=_LATENCIES_S)
 SYNC_DURATION = Metric("sync_duration_seconds", "Time to write and sync an acceptor's votes.", buckets=_LATENCIES_S)
+BUSY = Metric("executor_busy_seconds_total", "Time in which this replica's executor had work.")
 LAG = Metric("replica_lag_slots", "Decided slots that a replica has not executed, as the leader knows.", "replica")
 LOG_SIZE = Metric("log_size_bytes", "Size of the log that this replica keeps.")
 LOG_LIMIT = Metric("log_limit_bytes", "Size of the log at which commands have to wait.")
@@ -67,7 +68,9 @@ class Meter:
     def __init__(self, *counters: Metric) -> None:
         """The ``counters`` are exported even while they are zero, so that Prometheus sees their first increase."""
         self.gauges: dict[tuple[Metric, str], float] = {}
-        self.counts = defaultdict(int, {(counter, value): 0 for counter in counters for value in counter.values})
+        self.counts = defaultdict[tuple[Metric, str], float](
+            float, {(counter, value): 0 for counter in counters for value in counter.values}
+        )
         self.observed: dict[Metric, deque[float]] = defaultdict(partial(deque, maxlen=_MAX_OBSERVATIONS))
 
 
@@ -80,6 +83,7 @@ class EventKind(str, enum.Enum):
     SESSION_EXPIRED = "session expired"
     QUARANTINE = "quarantine"
     TIMER_ERROR = "timer error"
+    SLOW_METHOD = "slow method"
 
 
 event_logger = logging.getLogger("concoord_ray.events")

@@ -28,6 +28,7 @@ from concoord_ray.roles import metrics
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import EventKind, Meter, log_event
+from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.serving.service import Service, ToClient
 
 logger = logging.getLogger(__name__)
@@ -46,11 +47,14 @@ class ReplicaMonitor:
         self.snapshot_bytes = 0
         self._boot = boot
         self._is_restarted = is_restarted
-        self._meter = Meter(metrics.ELECTIONS, metrics.CALLS, metrics.REFUSALS, metrics.EXPIRIES, metrics.TIMER_ERRORS)
+        self._meter = Meter(
+            metrics.ELECTIONS, metrics.CALLS, metrics.REFUSALS, metrics.EXPIRIES, metrics.TIMER_ERRORS, metrics.BUSY
+        )
         #: Replies since the last measurement, by outcome.
         self._replies = [0] * (max(Outcome) + 1)
         self._time_ns = 0
         self._waiters = 0
+        self._busy_s = 0.0
         self._quarantined: Sequence[Quarantine] = ()
         self._view: View | None = None
         self._last_leader: Member | None = None
@@ -87,6 +91,14 @@ class ReplicaMonitor:
             self._expired(expiry)
         if applied.timer_errors:
             self._timers_raised(applied)
+
+    def sampled(self, slow_log: SlowLog) -> None:
+        """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
+        self._meter.counts[metrics.BUSY, ""] += slow_log.busy_s - self._busy_s
+        self._busy_s = slow_log.busy_s
+        for line in slow_log.take_lines():
+            if self._leads:
+                log_event(EventKind.SLOW_METHOD, self._boot.name, line)
 
     def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
         """Log elections, view changes and quarantines since the last call."""

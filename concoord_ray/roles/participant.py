@@ -262,7 +262,7 @@ class Participant(LinksOwner):
         """Report to all registries now."""
         if self._host is None:
             return
-        report = encode(Report(replace(self.own_report(), quarantined=(), memory_warning="")))
+        report = encode(Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None)))
         for registry in self._registries.values():
             self.links.send(registry, report)
 

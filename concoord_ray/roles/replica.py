@@ -247,8 +247,11 @@ class ReplicaRole(ParticipantOwner):
         if not service.replica.is_leader:
             supervisor.drop_reads()
         supervisor.tick(now_s)
+        self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
             service.state.verdicts.stopped_at(supervisor.fault, now_s)
+            service.stall.slot = supervisor.stuck_slot
+            service.held_up(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
             service.propose_verdicts(now_s, time.time_ns())
             service.flush(now_s, time.time_ns())
@@ -273,6 +276,8 @@ class ReplicaRole(ParticipantOwner):
             is_leader=service.replica.is_leader,
             applied_slot=service.applied_slot,
             executing="" if self._supervisor is None else self._supervisor.executing,
+            stuck_slot=service.stall.slot,
+            load=None if self._supervisor is None else self._supervisor.slow_log.load(),
             durable_slot=service.replica.truncation.durable_slot,
             stopped=str(service.state.verdicts.fault or ""),
             quarantined=service.quarantined,

@@ -43,6 +43,7 @@ from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.executor_link import ExecutorLink
 from concoord_ray.roles.memory import MemoryGrowth, MemoryUse
 from concoord_ray.roles.participant import FailStop
+from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.serving.transfer import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -188,6 +189,9 @@ class Supervisor:
         self.fault: Verdict | None = None
         #: The "Class.method" that has been running for more than a moment, else empty.
         self.executing = ""
+        #: The slot that the executor has not got past for an election timeout, else None.
+        self.stuck_slot: int | None = None
+        self.slow_log = SlowLog(boot.config.slow_method_s)
         self._boot = boot
         self._done = done
         self._receiver = partial(fail_stop.step, self._receive)
@@ -272,11 +276,26 @@ class Supervisor:
                 self._receive(snapshots.process, None)
         at = watchdog.position
         self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
+        is_stuck = at is not None and watchdog.running_s >= self._boot.config.election_timeout_s
+        self.stuck_slot = self._slot_of(at) if at is not None and is_stuck else None
+        self.slow_log.sample(at if self._restoring is None else None, watchdog.running_s, passed_s)
         if self._ahead_bytes:
             self._ahead_s += passed_s
             if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
                 self._needs_standby = True
                 self._advance()
+
+    def _slot_of(self, at: Position) -> int | None:
+        """Return the slot that another replica must have executed to be past the executor's position.
+
+        Returns None for a read that is still running. No other replica runs it, and it would hold up the next leader.
+        """
+        if at.object_id and at.slot != OUTSIDE_LOG:
+            return max(at.slot, self._reported_slot)
+        if at.object_id and not self._executor.is_stopped():
+            return None
+        sent = len(self._pending.values) if type(self._pending) is Execute else 0
+        return max(self._next_slot + sent, self._reported_slot)
 
     def memory_use(self) -> MemoryUse | None:
         """Measure the memory of the executor and of its node. Returns None if that is not possible."""
@@ -458,6 +477,7 @@ class Supervisor:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
             if self._lacks_threads and self._reloading is None:
+                logger.warning("the state is loaded anew after a rollback, since a library has started threads")
                 self._reloading = _Snapshots(self._boot.config.method_timeout_s)
                 self._reloading.taken = self._reload
         elif self._restoring is not None or self._standby_slot == 0:

@@ -32,6 +32,7 @@ from concoord_ray.protocol.commands import LARGE_BYTES, Outcome, Verdict
 from concoord_ray.protocol.messages import (
     Burst,
     Busy,
+    HeldUp,
     KeepAlive,
     Kept,
     Leading,
@@ -95,7 +96,7 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict,
-    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, Burst,
+    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, Burst,
     Report, Directory, AskDirectory, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 

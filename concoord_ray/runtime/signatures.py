@@ -1,17 +1,20 @@
-"""Signatures and docstrings of methods as text, for ``help(handle.method)`` in a process without the class."""
+"""Signatures of methods for a process without the class: for ``help(handle.method)``, and to know a call's timeout."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable, Iterable
+import numbers
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from concoord_ray.protocol.commands import Help, Parameter
+from concoord_ray.protocol.commands import Help, MethodFlag, ObjectInfo, Parameter, WaitParameters
 from concoord_ray.runtime.methods import COMMAND, getter, own_attribute
 
 #: Docstrings are cut to this length, because they are sent with every handle.
 _DOC_CHARACTERS = 2_000
+#: A longer timeout counts as none.
+_LONGEST_TIMEOUT_S = 1e9
 
 
 def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:
@@ -42,6 +45,53 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     if has_receiver and given and given[0].kind is not inspect.Parameter.VAR_POSITIONAL:
         del given[0]
     return signature.replace(parameters=[each for each in given if each.name != COMMAND])
+
+
+def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitParameters]:
+    """Return the blocking methods that have ``timeout``, ``blocking`` or ``block``, or are named like ``get_nowait``.
+
+    Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard.
+    """
+    found = {}
+    for name, flags in methods.items():
+        may_wait = flags & (MethodFlag.PARKS | MethodFlag.GUARDED | MethodFlag.IN_CALLER) == MethodFlag.PARKS
+        if not may_wait or (signature := callers_signature(cls, name)) is None:
+            continue
+        defaults = {each.name: each.default for each in signature.parameters.values()}
+        if name.endswith("_nowait"):
+            found[name] = WaitParameters(blocks=False)
+        elif defaults.keys() & {"timeout", "blocking", "block"}:
+            positional = tuple(each.name for each in signature.parameters.values() if each.kind < each.VAR_POSITIONAL)
+            found[name] = WaitParameters(
+                positional, seconds_of(defaults.get("timeout")), _blocks(defaults, default=True)
+            )
+    return found
+
+
+def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
+    """Return for how long a call with these arguments waits in its object at most; None if there is no limit."""
+    parameters = info.about.waits.get(method)
+    if parameters is None:
+        return None
+    if not args and not kwargs:
+        return parameters.timeout_s if parameters.blocks else 0.0
+    given = dict(zip(parameters.positional, args, strict=False), **kwargs)
+    if not _blocks(given, default=parameters.blocks):
+        return 0.0
+    return seconds_of(given["timeout"]) if "timeout" in given else parameters.timeout_s
+
+
+def _blocks(arguments: Mapping[str, Any], *, default: bool) -> bool:
+    value = arguments.get("blocking", arguments.get("block"))
+    return bool(value) if isinstance(value, int) else default
+
+
+def seconds_of(timeout: Any) -> float | None:
+    """Return a timeout as a float, or None for no limit: for a lock's -1, and for what the method will refuse."""
+    number: Any = timeout
+    if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _LONGEST_TIMEOUT_S:
+        return None
+    return float(max(0, number))
 
 
 def _written(part: Any, write: Callable[[Any], str] = inspect.formatannotation) -> str:

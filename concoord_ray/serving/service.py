@@ -51,6 +51,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.messages import (
     Busy,
+    HeldUp,
     KeepAlive,
     Kept,
     Leading,
@@ -61,6 +62,7 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.results import Applied, DigestReport, Reinstall, too_large
+from concoord_ray.serving.stalls import Stall
 from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
@@ -354,6 +356,9 @@ class Service:
         self.to_clients: list[ToClient] = []
         #: Keeps this replica's state equal to the others'.
         self.state = StateKeeping(replica, config)
+        self.stall = Stall(replica, config)
+        #: The slow method that clients were last told of, and the earliest time to tell them of another.
+        self._in_the_way, self._tell_again_at_s = "", now_s
         self._config = config
         self._max_payload_bytes = config.max_payload_bytes
         self._clients: dict[Member, None] = {}
@@ -453,6 +458,13 @@ class Service:
         """Resume running a client's reads, because its connection has room again."""
         self._crowded.discard(client)
         self.readings.room()
+
+    def held_up(self, method: str, now_s: float) -> None:
+        """Tell the clients which slow method their calls wait behind, if that has changed. Empty means none."""
+        if method != self._in_the_way and now_s >= self._tell_again_at_s:
+            self._in_the_way, self._tell_again_at_s = method, now_s + self._config.retransmit_interval_s
+            if self.replica.is_leader:
+                self.to_clients += [(client, HeldUp(method)) for client in self._clients]
 
     # Events.
 
@@ -562,6 +574,7 @@ class Service:
         self.replica.time_ns = self._now_ns(now_s)
         self.replica.tick(now_s)
         self.state.tick(now_s)
+        self.stall.tick(now_s)
         self._notice_leadership(now_s)
         if self.replica.is_leader and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
@@ -575,6 +588,8 @@ class Service:
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
         if deadline_ns is not None and self._stamped_ns < deadline_ns <= self._now_ns(now_s) and self._may_stamp():
+            self._propose((), now_s, wall_ns)
+        if self.stall.slot is not None and self.stall.needs_slot and self._may_stamp():
             self._propose((), now_s, wall_ns)
         if self.readings.unanswered:
             if self._reads_need_time():
@@ -704,3 +719,5 @@ class Service:
         is_leader, leader, has_quorum = self._standing
         message: ServiceMessage = Leading() if is_leader else NotLeader(leader, has_quorum)
         self.to_clients.append((client, message))
+        if is_leader and self._in_the_way:
+            self.to_clients.append((client, HeldUp(self._in_the_way)))

@@ -51,6 +51,14 @@ groups:
           summary: "Commits of ensemble {{ $labels.ensemble }} are slow."
           description: "Look at the acceptors' disks, the network, and methods that take long."
 
+      - alert: ConcoordExecutorBusy
+        expr: max by (ensemble) (rate(ray_concoord_executor_busy_seconds_total[5m])) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The executor of ensemble {{ $labels.ensemble }} is busy {{ $value | humanizePercentage }} of the time, and calls wait for it."
+          description: "Run `concoord status`, which names the methods that take the time. Give their class an ensemble of its own."
+
       - alert: ConcoordSlowDisk
         expr: histogram_quantile(0.99, sum by (ensemble, member, le) (rate(ray_concoord_sync_duration_seconds_bucket[5m]))) > 0.512
         for: 10m

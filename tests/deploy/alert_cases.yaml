@@ -56,6 +56,14 @@ tests:
         exp_samples: [{labels: '{alertname="ConcoordSlowCommits",ensemble="e"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'ray_concoord_executor_busy_seconds_total{ensemble="e"}', values: 0+20x30 655+55x30}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordExecutorBusy",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'ray_concoord_sync_duration_seconds_bucket{ensemble="e",le="0.256"}', values: 0+10x30 310x30}
       - {series: 'ray_concoord_sync_duration_seconds_bucket{ensemble="e",le="1.024"}', values: 0+10x61}
       - {series: 'ray_concoord_sync_duration_seconds_bucket{ensemble="e",le="+Inf"}', values: 0+10x61}

@@ -236,6 +236,10 @@ class Cluster(ABC, Generic[R]):
         leader = max(self.leaders, key=lambda shell: shell.replica.leader.ballot, default=None)
         return self.replica_hosts[0].name if leader is None else leader.host.name
 
+    def stall(self, host: Host) -> Callable[[], None] | None:
+        """Refuse: only the whole system has executors."""
+        return None
+
     def may_crash(self, host: Host) -> bool:
         """Any process may die at any time, since its data stay."""
         return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
@@ -70,6 +71,9 @@ class SimulatedExecutor:
     def memory_use(self) -> None:
         return None
 
+    def is_stopped(self) -> bool:
+        return self._process.stalled is not None
+
     def cause_of_death(self) -> str:
         return "crashed its process"
 
@@ -89,6 +93,9 @@ class SimulatedExecutor:
 
     def _handle(self, requests: list[ExecutorRequest]) -> None:
         if not self.is_open:
+            return
+        if self._process.stalled is not None:
+            self._process.stalled.append(partial(self._handle, requests))
             return
         handler = self._own_handler()
         responses: list[ExecutorResponse] = []

@@ -40,6 +40,8 @@ class FaultKind(Enum):
     RESIZE = "resize"
     #: Ray believes that a machine is dead, and starts its members elsewhere; but it runs on for a while.
     MOVE = "move"
+    #: A replica's executor alone is stopped.
+    STALL = "stall"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +66,7 @@ class FaultProfile:
     clock_drift: float = 0.3
     resize: float = 0.0
     move: float = 0.0
+    stall: float = 0.0
     max_jump_s: float = 30.0
     max_drift_ppm: int = 100_000
 
@@ -138,6 +141,9 @@ class Cluster(Protocol):
     def move(self, host: Host) -> Callable[[], None] | None:
         """Start another life of the host's member elsewhere. Return a function that ends the first, None if refused."""
 
+    def stall(self, host: Host) -> Callable[[], None] | None:
+        """Stop the executor of the host's replica. Return a function that lets it go on, None if there is none."""
+
     def restart(self, host: Host) -> None:
         """Bring the host up and start its roles again."""
 
@@ -148,7 +154,7 @@ def make_plan(
     """Draw a plan: faults at exponential intervals until the storm ends, in time order.
 
     If there are ``partners``, half of the partitions cut off some of them together, and a third of the faults that have
-    one victim strike the first of some.
+    one victim strike the first of some. So do all stalls.
     """
     kinds = [kind for kind in FaultKind if profile.weight(kind) > 0]
     plan: list[Fault] = []
@@ -178,7 +184,7 @@ def _draw(
         return tuple(rng.sample(list(hosts), rng.randint(1, max(1, len(hosts) // 2)))), 0.0
     if kind is FaultKind.CLOG:
         return tuple(rng.sample(list(hosts), min(2, len(hosts)))), 0.0
-    strikes_partner = partners and rng.random() < 1 / 3
+    strikes_partner = partners and (kind is FaultKind.STALL or rng.random() < 1 / 3)
     victims = rng.choice(partners)[:1] if strikes_partner else (rng.choice(list(hosts)),)
     if kind is FaultKind.CLOCK_JUMP:
         return victims, round(rng.uniform(0, profile.max_jump_s), 6)
@@ -250,8 +256,8 @@ class Nemesis:
         host = hosts[fault.victims[0]]
         if fault.kind is FaultKind.PAUSE:
             return self._pause(host)
-        if fault.kind is FaultKind.MOVE:
-            return self._cluster.move(host)
+        if fault.kind in (FaultKind.MOVE, FaultKind.STALL):
+            return self._cluster.move(host) if fault.kind is FaultKind.MOVE else self._cluster.stall(host)
         if fault.kind in (FaultKind.CRASH, FaultKind.WIPE, FaultKind.DAMAGE):
             return self._crash(host, fault.kind)
         if fault.kind is FaultKind.CLOCK_JUMP:

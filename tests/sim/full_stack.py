@@ -28,6 +28,7 @@ from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk,
 from tests.sim.network import size_and_checksum
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
+from tests.sim.stalls import stall
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.workload import Record, Scripts, Thread
@@ -133,6 +134,10 @@ class FullStack(Cluster[Life]):
             self._start_registry(index, there)
         run_id = host.run_id
         return lambda: host.crash() if host.run_id == run_id else None
+
+    def stall(self, host: Host) -> Callable[[], None] | None:
+        life = next((each for each in self.replicas.values() if each.host is host and each.has_begun), None)
+        return None if life is None or life.process.stalled is not None else stall(life, self.scenario.config)
 
     def is_present(self, shell: Life) -> bool:
         return shell.has_begun
@@ -272,6 +277,7 @@ class FullStack(Cluster[Life]):
             Kind.GRANTS: GrantScripts,
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
+            Kind.STALLS: BugScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

@@ -27,6 +27,7 @@ from concoord_ray.paxos.membership import ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
 from concoord_ray.roles import participant
+from concoord_ray.serving.stalls import Stall
 from concoord_ray.serving.transfer import SnapshotSchedule
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
@@ -550,6 +551,16 @@ def _gives_up(original: Any) -> Any:
 
     return receive
 
+
+STALLS = (
+    Mutant(
+        "a leader whose executor is stuck goes on leading",
+        Kind.STALLS,
+        replacing(Stall, "tick", lambda *_: None),
+        frozenset({"StuckLeaderHandsOver"}),
+        seeds=40,
+    ),
+)
 
 LARGE_VALUES = (
     Mutant(

@@ -85,6 +85,8 @@ class Process:
         #: The replica's core, for observers.
         self.core: Any = None
         self.executor: Any = None
+        #: While the executor is stopped: what it does when it goes on.
+        self.stalled: list[Callable[[], None]] | None = None
         #: Period in which an object holds something that cannot be in a snapshot.
         #: Decides whether the next write to a journal finds the disk full.
         self.fills_disk: Callable[[], bool] = lambda: False

@@ -44,6 +44,8 @@ class Kind(Enum):
     BUGS = "bugs"
     #: BUGS that strike by chance.
     FLAKY = "flaky"
+    #: BUGS while the leader's executor alone is stopped now and then.
+    STALLS = "stalls"
 
     @property
     def has_clients(self) -> bool:
@@ -128,6 +130,9 @@ def draw(seed: int, kind: Kind) -> Scenario:
     if kind is Kind.THIN:
         return _thin(seed, rng)
     scenario = _full(seed, kind, rng) if kind.has_clients else _protocol(seed, rng)
+    if kind is Kind.STALLS:
+        faults = replace(scenario.faults, storm_s=5.0, mean_interval_s=0.7, duration_min_s=0.4, duration_max_s=3.0)
+        return replace(scenario, faults=replace(faults, stall=6.0))
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
     return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario
@@ -153,7 +158,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
-    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY)
+    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.STALLS)
     spares = 0 if calm else rng.choice((0, 0, 1))
     return Scenario(
         seed=seed,

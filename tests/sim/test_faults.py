@@ -96,6 +96,9 @@ class ToyCluster:
     def move(self, host: Host) -> None:
         raise AssertionError("no plan of this test asks for it")
 
+    def stall(self, host: Host) -> None:
+        return None
+
     def restart(self, host: Host) -> None:
         host.restart()
         self.chatters[NAMES.index(host.name)] = Chatter(self, NAMES.index(host.name))
@@ -157,7 +160,9 @@ def test_all_hosts_and_connections_are_up_after_the_storm(seed: int, flavour: Fl
 
 
 def test_a_long_plan_has_every_kind_of_fault_in_time_order() -> None:
-    profile = FaultProfile(storm_s=300.0, mean_interval_s=0.5, wipe=1.0, damage=1.0, blackout=1.0, resize=1.0, move=1.0)
+    profile = FaultProfile(
+        storm_s=300.0, mean_interval_s=0.5, wipe=1.0, damage=1.0, blackout=1.0, resize=1.0, move=1.0, stall=1.0
+    )
     plan = make_plan(random.Random(1), profile, NAMES)
     assert {fault.kind for fault in plan} == set(FaultKind)
     assert [fault.at_s for fault in plan] == sorted(fault.at_s for fault in plan)

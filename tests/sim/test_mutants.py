@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, VIEWS
+from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
 from tests.sim.storage_mutants import STORAGE
@@ -27,6 +27,7 @@ MUTANTS = (
     *DISKS,
     *STORAGE,
     *SCRATCH,
+    *STALLS,
     *LARGE_VALUES,
 )
 

@@ -30,6 +30,7 @@ JOBS = 2
         (Kind.GRANTS, WHOLE // 2),
         (Kind.BUGS, WHOLE // 4),
         (Kind.FLAKY, WHOLE // 4),
+        (Kind.STALLS, WHOLE // 4),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:

@@ -1,0 +1,120 @@
+"""The slow log: how busy a replica's executor is, and which methods take its time.
+
+An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, which
+would cost each of them. Instead the supervisor looks at the executor's marker at every tick, as a sampling profiler
+does. So times are exact to about one tick.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+
+from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.marker import Position
+from concoord_ray.protocol.reports import ExecutorLoad, MethodTime
+
+#: The log covers the last ``_PERIODS`` periods, of which the newest is not yet complete.
+_PERIOD_S = 5.0
+_PERIODS = 6
+#: ``load`` lists at most so many methods, each with at least this share of the time.
+_LISTED = 5
+_LEAST_SHARE = 0.01
+#: A method is reported once its slow calls add up to this time. A busy node makes any single call slow now and then.
+_REPORT_FROM_S = 1.0
+#: A slow method is still said to be in the way for this long after it has returned.
+_IN_THE_WAY_S = 1.0
+
+ADVICE = (
+    "An ensemble executes one call at a time, so all its other calls wait meanwhile. Do the slow work in the caller, "
+    "or give that class an ensemble of its own: Class.options(ensemble='another')."
+)
+
+
+@dataclass(slots=True)
+class _Period:
+    """The samples of one period. Times are in seconds, and by method."""
+
+    length_s: float = 0.0
+    busy_s: float = 0.0
+    times_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    #: The time of slow calls only, and the longest of them.
+    slow_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    longest_s: dict[str, float] = field(default_factory=dict)
+    reported: set[str] = field(default_factory=set)
+
+
+class SlowLog:
+    """The samples of one executor over the last half minute."""
+
+    def __init__(self, slow_method_s: float) -> None:
+        #: The time for which the executor has been busy since it started.
+        self.busy_s = 0.0
+        #: The slow method that is running, or that has just returned; else empty.
+        self.in_the_way = ""
+        self._slow_method_s = slow_method_s
+        self._periods = deque([_Period()], maxlen=_PERIODS)
+        self._since_slow_s = 0.0
+        #: How much of the running call is counted in ``slow_s``.
+        self._counted_s = 0.0
+        self._lines: deque[str] = deque(maxlen=_LISTED)
+
+    def sample(self, at: Position | None, running_s: float, passed_s: float) -> None:
+        """Record a tick, ``passed_s`` after the last. ``at`` is None if the executor is idle.
+
+        ``running_s`` is the time since a tick first saw the executor at that position.
+        """
+        if self._periods[-1].length_s >= _PERIOD_S:
+            self._periods.append(_Period())
+        period = self._periods[-1]
+        period.length_s += passed_s
+        self._since_slow_s += passed_s
+        if not running_s:
+            self._counted_s = 0.0
+        if at is not None:
+            self.busy_s += passed_s
+            period.busy_s += passed_s
+        if at is not None and at.object_id:
+            period.times_s[at.method] += passed_s
+            # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
+            if running_s and running_s + passed_s >= self._slow_method_s:
+                self._add_slow(at, running_s + passed_s)
+        if self._since_slow_s > _IN_THE_WAY_S:
+            self.in_the_way = ""
+
+    def take_lines(self) -> list[str]:
+        """Return the new lines for the log. A method gets at most one in about half a minute."""
+        return [self._lines.popleft() for _ in range(len(self._lines))]
+
+    def load(self) -> ExecutorLoad:
+        """Return how busy the executor has been lately, and the methods that have taken most of its time."""
+        length_s = sum(period.length_s for period in self._periods)
+        if not length_s:
+            return ExecutorLoad()
+        times_s: defaultdict[str, float] = defaultdict(float)
+        for period in self._periods:
+            for method, time_s in period.times_s.items():
+                times_s[method] += time_s
+        methods = tuple(
+            MethodTime(method, time_s / length_s, self._longest_s(method))
+            for method, time_s in sorted(times_s.items(), key=lambda each: -each[1])[:_LISTED]
+            if time_s >= _LEAST_SHARE * length_s
+        )
+        return ExecutorLoad(length_s, sum(period.busy_s for period in self._periods) / length_s, methods)
+
+    def _add_slow(self, at: Position, duration_s: float) -> None:
+        period, method = self._periods[-1], at.method
+        self.in_the_way, self._since_slow_s = method, 0.0
+        period.slow_s[method] += duration_s - self._counted_s
+        period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
+        self._counted_s = duration_s
+        slow_s = sum(each.slow_s[method] for each in self._periods)
+        # A class's first constructor also imports the libraries that the class needs.
+        counted_s = slow_s - self._longest_s(method) if at.kind is FaultKind.CONSTRUCTOR else slow_s
+        if counted_s >= _REPORT_FROM_S and not any(method in each.reported for each in self._periods):
+            period.reported.add(method)
+            longest_s = self._longest_s(method)
+            self._lines.append(f"{method} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call. {ADVICE}")
+
+    def _longest_s(self, method: str) -> float:
+        return max(period.longest_s.get(method, 0.0) for period in self._periods)

@@ -1,0 +1,109 @@
+"""Calls behind an executor that is slow or stopped, in real processes: timeouts hold, and the cause has a name."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from concoord_ray.client.calls import PARKS
+from concoord_ray.errors import CallTimeout, OutcomeUnknown
+from concoord_ray.objects import Condition, Counter, Lock
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles import metrics
+from concoord_ray.runtime.methods import readonly
+from tests.integration.waiting import until
+from tests.machine.log import calling
+from tests.support.members import PATIENCE_S, Members, members
+
+
+class Slow:
+    def wait_for_file(self, path: str) -> None:
+        while not Path(path).exists():
+            time.sleep(0.01)
+
+    @readonly
+    def ponder(self, seconds: float) -> int:
+        time.sleep(seconds)
+        return os.getpid()
+
+
+@pytest.fixture(scope="module")
+def here() -> Iterator[Members]:
+    with members(cancel_timeout_s=2.0) as made:
+        yield made
+
+
+def leader_of(here: Members) -> Any:
+    (report,) = until(lambda: [each for each in here.directory().members if each.is_leader])
+    return here.roles[Role.REPLICA, report.member.index]
+
+
+def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back(
+    here: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    slow, lock = here.create(Slow).object_id, here.create(Lock).object_id
+    hanging = here.client.submit(calling(slow, "wait_for_file", str(tmp_path / "go")))
+    try:
+        until(lambda: here.client.tracker.requests.in_the_way)
+        trying = here.client.submit(calling(lock, "acquire", blocking=False), flags=PARKS, wait_s=0.0)
+        sessionless = here.another_client()
+        with pytest.raises(CallTimeout, match=r"retry is safe.*behind Slow\.wait_for_file"):
+            sessionless.call(calling(lock, "acquire", timeout=0.1), flags=PARKS, wait_s=0.1)
+        sessionless.close(0.1)
+        with pytest.raises(OutcomeUnknown, match=r"releases any grant.*behind Slow\.wait_for_file"):
+            trying.result(PATIENCE_S)
+        with pytest.raises(CallTimeout, match=r"behind Slow\.wait_for_file"):
+            here.client.call(calling(lock, "locked"), readonly=True, timeout_s=0.01)
+        until(lambda: "slow method in 'here': Slow.wait_for_file has run for" in caplog.text)
+    finally:
+        (tmp_path / "go").touch()
+    hanging.result(PATIENCE_S)
+    until(lambda: not here.client.call(calling(lock, "locked")))
+    leader = leader_of(here)
+    assert leader.participant.own_report().load.methods[0].method == "Slow.wait_for_file"
+    assert leader.measure().counts[metrics.BUSY, ""] >= 1.0
+
+
+def test_a_call_that_was_parked_late_times_out_with_its_usual_result(here: Members) -> None:
+    """For the ensemble it has an hour left, but its caller's time is over."""
+    lock = here.create(Lock).object_id
+    here.client.call(calling(lock, "acquire"))
+    late = calling(lock, "acquire", timeout=3600, owner="another")
+    assert here.client.submit(late, flags=PARKS, wait_s=0.0).result(PATIENCE_S) is False
+
+
+@pytest.mark.slow
+def test_a_condition_waits_for_its_lock_beyond_its_timeout(here: Members) -> None:
+    condition = here.create(Condition).object_id
+    here.client.call(calling(condition, "acquire"))
+    other = here.client.submit(calling(condition, "acquire", owner="another"))
+    waiting = here.client.submit(calling(condition, "wait", 0.01), flags=PARKS, wait_s=0.01)
+    other.result(PATIENCE_S)
+    time.sleep(1.5 * here.config.cancel_timeout_s)
+    here.client.call(calling(condition, "release", owner="another"))
+    assert waiting.result(PATIENCE_S) is False
+
+
+@pytest.mark.slow
+def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read() -> None:
+    with members(replicas=3) as here:
+        slow, counter = here.create(Slow).object_id, here.create(Counter).object_id
+        until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
+        old = leader_of(here)
+        reading = here.client.submit(calling(slow, "ponder", 3.0), readonly=True)
+        until(lambda: reading.done() or old._supervisor.executing)
+        assert here.client.call(calling(counter, "increment")) == 1  # The followers have executed it long before.
+        pid = reading.result(PATIENCE_S)
+        assert pid == old._supervisor._executor.pid
+        os.kill(pid, signal.SIGSTOP)
+        assert here.client.submit(calling(counter, "getvalue"), readonly=True).result(PATIENCE_S) == 1
+        assert leader_of(here) is not old
+        os.kill(pid, signal.SIGCONT)
+        assert here.client.call(calling(counter, "increment")) == 2
+        until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
