@@ -6,6 +6,7 @@ theme:
   name: material
   font: false
   features: [navigation.sections, content.code.copy]
+extra_css: [docs/site.css]
 validation: { omitted_files: warn, anchors: warn, unrecognized_links: warn }
 markdown_extensions: [pymdownx.highlight, pymdownx.superfences]
 plugins:

@@ -6,7 +6,7 @@ of the user's functions that they use, and looks up in a table of rules what eac
 
 **Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, and strings
 that contain memory addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set,
-``print``, changes of globals.
+changes of globals. Printing and logging are allowed, since they change no state.
 
 A false alarm is worse than a miss, since replicas compare their states as well (``pickling.digest``). So the check
 resolves names (globals, imports, and attributes of modules, classes and ``self``), but hardly tracks the flow of data.
@@ -123,12 +123,12 @@ _RULES = (
          "callers hold it between calls, give them a concoord.Lock.remote()",
          "threading: Lock RLock; asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
     *(Rule("uses a synchronization primitive of its own process",
-           f"give callers a concoord.{name}.remote(...) instead; or keep a plain {state}, "
-           f"and put @concoord.when(lambda self: {guard}) above the method that waits",
+           f"keep a concoord_ray.threadingobject.D{name} instead, mark the method that waits @concoord.blocking, and "
+           f"end it with 'return self.<attribute>.{waits}()', without await; or give callers a "
+           f"concoord.{name}.remote(...)",
            f"threading: {name}; asyncio: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
-      for names, state, guard in (("Semaphore BoundedSemaphore", "count", "self.free > 0"),
-                                  ("Event Condition Barrier", "attribute", "self.is_ready"),
-                                  ("Queue LifoQueue PriorityQueue", "list", "self.items")) for name in names.split()),
+      for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
+                           ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
     Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
     Rule("asks where it runs, which differs between replicas", "pass the value as an argument", """
         os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;
@@ -155,16 +155,13 @@ _RULES = (
          "builtins: id", is_sure=False),
     Rule("takes a hash, which differs between replicas for strings, bytes and objects",
          "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False),
-    Rule("writes once on every replica, and again when a replica catches up", "log or print in the caller", """
-        builtins: print; logging: debug info warning error exception critical log;
-        logging.Logger: debug info warning error exception critical log""", is_sure=False),
 )
 _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
 _AWAITS = Rule("awaits, and replicated methods have no event loop",
                "await in the caller, or put @concoord.when(lambda self: ...) above the method", can_run=False)
 _REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
-_SHARED = Rule("changes what is not replicated", "keep it in an attribute of the object", is_sure=False)
+_SHARED = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
               "use sorted(...), or a dict for a set", is_sure=False)
 # fmt: on

@@ -77,6 +77,8 @@ from concoord_ray.protocol.commands import Lookup, ObjectInfo
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 #: Ports to try if none is given.
 _PORTS = 50
+#: The first port that each role tries. Acceptors stay clear of the ports that people give their next replicas.
+_FIRST_PORTS = {Role.REPLICA: DEFAULT_PORT, Role.ACCEPTOR: DEFAULT_PORT + 100}
 #: Timeouts for finding the ensemble at the address of ``-b``. The first applies while nothing answers there, since its
 #: terminal may have been started just now. The second applies while that terminal starts Ray and the ensemble.
 _FIND_TIMEOUT_S = 8.0
@@ -126,10 +128,11 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     acceptor.set_defaults(objectname=None)
     for parser, role in ((replica, Role.REPLICA), (acceptor, Role.ACCEPTOR)):
         parser.set_defaults(run=functools.partial(run, role))
-        _add_options(parser)
+        _add_options(parser, _FIRST_PORTS[role])
 
 
-def _add_options(parser: argparse.ArgumentParser) -> None:
+def _add_options(parser: argparse.ArgumentParser, first_port: int) -> None:
+    parser.set_defaults(first_port=first_port)
     parser.add_argument(
         "-b",
         "--boot",
@@ -149,7 +152,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         default="127.0.0.1",
         help="where proxies and other terminals find this one; default: %(default)s",
     )
-    parser.add_argument("-p", "--port", type=int, help=f"the same; default: the first free one from {DEFAULT_PORT} on")
+    parser.add_argument("-p", "--port", type=int, help=f"the same; default: the first free one from {first_port} on")
     parser.add_argument(
         "-l", "--logger", metavar="HOST:PORT", default="", help="send the log to a 'concoord logdaemon', too"
     )
@@ -326,7 +329,7 @@ class _Tickets:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._offered: tuple[Attachment, ObjectInfo | None] | None = None
-        ports = range(DEFAULT_PORT, DEFAULT_PORT + _PORTS) if options.port is None else [options.port]
+        ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
             try:
                 self._endpoint = Endpoint(options.addr, port, self._make, token=options.token)

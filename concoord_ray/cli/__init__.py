@@ -17,14 +17,9 @@ from typing import TextIO
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 
-#: The module of each subcommand. A command imports only its own: some work without Ray, which may not be installed.
+#: The module of each subcommand, in the order of ``--help``. A command imports only its own module: some work without
+#: Ray, which may not be installed.
 SUBCOMMANDS = {
-    "object": "classic.proxy_writer",
-    "bundle": "classic.bundle",
-    "replica": "classic.terminal",
-    "acceptor": "classic.terminal",
-    "nameserver": "classic.nameserver",
-    "logdaemon": "classic.logdaemon",
     "init": "cli.operate",
     "status": "cli.operate",
     "ls": "cli.operate",
@@ -39,6 +34,12 @@ SUBCOMMANDS = {
     "shutdown": "cli.operate",
     "upgrade": "cli.upgrade",
     "web": "cli.web",
+    "object": "classic.proxy_writer",
+    "bundle": "classic.bundle",
+    "replica": "classic.terminal",
+    "acceptor": "classic.terminal",
+    "nameserver": "classic.nameserver",
+    "logdaemon": "classic.logdaemon",
 }
 #: Modules that only some commands need: the name of the package, and what to install for it.
 _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}

@@ -75,7 +75,7 @@ class SlowLog:
             self.busy_s += passed_s
             period.busy_s += passed_s
         if at is not None and at.object_id:
-            period.times_s[at.method] += passed_s
+            period.times_s[_name_of(at)] += passed_s
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
             if running_s and running_s + passed_s >= self._slow_method_s:
                 self._add_slow(at, running_s + passed_s)
@@ -103,7 +103,7 @@ class SlowLog:
         return ExecutorLoad(length_s, sum(period.busy_s for period in self._periods) / length_s, methods)
 
     def _add_slow(self, at: Position, duration_s: float) -> None:
-        period, method = self._periods[-1], at.method
+        period, method = self._periods[-1], _name_of(at)
         self.in_the_way, self._since_slow_s = method, 0.0
         period.slow_s[method] += duration_s - self._counted_s
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
@@ -118,3 +118,8 @@ class SlowLog:
 
     def _longest_s(self, method: str) -> float:
         return max(period.longest_s.get(method, 0.0) for period in self._periods)
+
+
+def _name_of(at: Position) -> str:
+    """Return "Class.method". Marks such as "migrate" and "__del__" have no class, and get the object's id instead."""
+    return at.method if "." in at.method else f"{at.method} of object {at.object_id}"

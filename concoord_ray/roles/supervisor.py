@@ -63,6 +63,8 @@ _LONGEST_TICK_S = 0.5
 _OWN_TIMEOUT_S = 30.0
 #: The replica gives up after so many deaths in one slot that no user code is to blame for.
 _UNEXPLAINED_DEATHS = 8
+#: The warning that the executor has ended waits this long. When Ray stops a replica, it kills the executor first.
+_WARN_AFTER_S = 1.0
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
 Taken = Callable[["Snapshot | SnapshotFailed"], None]
@@ -209,6 +211,8 @@ class Supervisor:
         self._restoring: ChunkedBytes | None = None
         self._skip: list[int] = []
         self._deaths = 0
+        #: When to warn that the executor has ended; None if it has not.
+        self._warn_at_s: float | None = None
         self._keeps_garbage = False
         self._spawn()
 
@@ -279,6 +283,9 @@ class Supervisor:
         is_stuck = at is not None and watchdog.running_s >= self._boot.config.election_timeout_s
         self.stuck_slot = self._slot_of(at) if at is not None and is_stuck else None
         self.slow_log.sample(at if self._restoring is None else None, watchdog.running_s, passed_s)
+        if self._warn_at_s is not None and now_s >= self._warn_at_s:
+            self._warn_at_s = None
+            logger.warning("the executor process has ended or hung, and was replaced; nothing is lost")
         if self._ahead_bytes:
             self._ahead_s += passed_s
             if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
@@ -437,7 +444,7 @@ class Supervisor:
         elif self._deaths >= _UNEXPLAINED_DEATHS:
             raise RuntimeError(f"the executor process has died {self._deaths} times in a row, outside of user code")
         else:
-            logger.warning("the executor process has ended; trying again from slot %d", self._standby_slot)
+            self._warn_at_s = self._warn_at_s or time.monotonic() + _WARN_AFTER_S
             self._roll_back()
 
     def _failed(self, fault: Verdict) -> None:
@@ -477,7 +484,6 @@ class Supervisor:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
             if self._lacks_threads and self._reloading is None:
-                logger.warning("the state is loaded anew after a rollback, since a library has started threads")
                 self._reloading = _Snapshots(self._boot.config.method_timeout_s)
                 self._reloading.taken = self._reload
         elif self._restoring is not None or self._standby_slot == 0:
@@ -494,6 +500,7 @@ class Supervisor:
         """
         self._reloading = None
         if isinstance(taken, Snapshot) and not header(taken.data).gaps:
+            logger.warning("the state is loaded anew after a rollback, since a library has started threads")
             self.close()
             self._spawn()
             self._restoring, self._skip = taken.data, []

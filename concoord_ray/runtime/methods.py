@@ -127,6 +127,9 @@ def takes(method: _F) -> _F:
     If the caller never sees the result, whatever the call took is lost to all other callers. So dropping the
     ``ObjectRef`` of an unfinished call cancels the call, as ``ray.cancel`` does. Calls of other methods go on when
     their refs are dropped, as calls of a Ray actor do.
+
+    The mark gives nothing back when a holder ends, or when a call is cancelled after it has run. Only primitives do
+    that: keep permits in a ``DSemaphore`` of ``concoord_ray.threadingobject``, not in a plain count.
     """
     setattr(method, _TAKES, True)
     return blocking(method)
@@ -146,6 +149,8 @@ def gives_back(method: _F) -> _F:
 
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
     Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
+
+    The ensemble never calls the method by itself, not even for a holder that was killed.
     """
     setattr(method, _GIVES_BACK, True)
     return method

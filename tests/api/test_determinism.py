@@ -204,9 +204,6 @@ def changes_setting(self: Any) -> None:
 
 
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
-    (lambda self: print("x"), "print()"),
-    (lambda self: logging.info("x"), "logging.info()"),
-    (lambda self: log.warning("x"), "logging.Logger.warning()"),
     (lambda self, x: hash(x), "hash()"),
     (lambda self, x, seen: id(x) in seen, "id()"),
     (lambda self, other: other.work.remote(1), ".remote()"),
@@ -441,12 +438,13 @@ WRITTEN: list[Callable[..., Any]] = [
         f"{self}",
     ),
     lambda self: logging.info(f"{self}"),
+    lambda self: log.debug("%s is open", self),
 ]
 
 
 @pytest.mark.parametrize("method", WRITTEN)
-def test_an_address_in_a_log_is_no_error(method: Callable[..., Any]) -> None:
-    assert [is_sure for _, is_sure in found(method)] == [False]
+def test_printing_and_logging_are_allowed_even_with_an_address(method: Callable[..., Any]) -> None:
+    assert found(method) == []
     assert found(lambda self: self.log.debug(f"{self}")) == []
 
 
@@ -609,7 +607,7 @@ class Free:
 
     @concoord.readonly
     def age(self) -> float:
-        print("x")
+        hash("x")
         return self._age()
 
     def _age(self) -> float:
@@ -638,7 +636,7 @@ def test_a_readonly_method_is_read_if_another_method_calls_it() -> None:
         def check(self) -> float:
             return self.age()
 
-    assert {finding.what for finding in findings(Less)} == {"time.time()", "print()"}
+    assert {finding.what for finding in findings(Less)} == {"time.time()", "hash()"}
 
 
 @dataclasses.dataclass
@@ -747,7 +745,7 @@ class Clock:
         return helper()
 
     def tell(self) -> None:
-        print(1)
+        hash(self)
 
 
 def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
@@ -758,7 +756,7 @@ def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
         f"Clock.look reads the clock of its replica: time.perf_counter() at {__file__}:{line}. "
         "Use concoord.now(), or pass the time as an argument.\n"
     )
-    assert "print" not in str(caught.value)
+    assert "hash" not in str(caught.value)
     assert 'determinism="warn"' in str(caught.value)
 
 
@@ -773,9 +771,9 @@ def test_certain_errors_may_be_warned_of_instead() -> None:
 def test_possible_errors_are_warned_of() -> None:
     class Teller:
         def tell(self) -> None:
-            print(1)
+            hash(self)
 
-    with pytest.warns(NondeterminismWarning, match="Teller.tell writes once on every replica"):
+    with pytest.warns(NondeterminismWarning, match="Teller.tell takes a hash"):
         concoord.replicated(Teller)
 
 

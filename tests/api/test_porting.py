@@ -52,8 +52,8 @@ async def fetch(self: Any, ref: Any) -> Any:
         ({"__init__": fetch}, "Write def __init__"),
         ({"fetch": fetch}, "Await in the caller"),
         ({"__ray_shutdown__": lambda self: None}, "concoord.delete"),
-        ({"__init__": lambda self: threading.Semaphore(2)}, r"concoord.Semaphore.remote.*@concoord.when"),
-        ({"__init__": lambda self: asyncio.Event()}, r"concoord.Event.remote.*@concoord.when"),
+        ({"__init__": lambda self: threading.Semaphore(2)}, r"DSemaphore.*\.acquire\(\).*concoord.Semaphore.remote"),
+        ({"__init__": lambda self: asyncio.Event()}, r"DEvent.*@concoord.blocking.*\.wait\(\).*concoord.Event.remote"),
         ({"__init__": lambda self: asyncio.Condition()}, r"concoord.Condition.remote"),
         ({"__init__": lambda self: threading.Lock()}, "Remove it"),
         ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]

@@ -110,6 +110,7 @@ def test_joining_fails_with_a_wrong_token_object_or_storage(capsys: pytest.Captu
                 capsys, "replica", *there, "-t", TOKEN, "-o", "lock.Lock"
             )
             assert "only while its nodes run" in refusal(capsys, "acceptor", *there, "-t", TOKEN, "-w", "data")
+            assert "192.0.2.1:14100" in refusal(capsys, "acceptor", *there, "-t", TOKEN, "-a", "192.0.2.1")
         finally:
             endpoint.close()
 

@@ -65,7 +65,9 @@ def test_help_is_printed_with_exit_code_0(capsys: pytest.CaptureFixture[str]) ->
     with pytest.raises(SystemExit) as exited:
         main(["--help"])
     assert exited.value.code == 0
-    assert "start an ensemble" in capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert "start an ensemble" in said
+    assert said.index("    init ") < said.index("    web ") < said.index("    object ")
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -107,3 +109,22 @@ def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read(
         os.kill(pid, signal.SIGCONT)
         assert here.client.call(calling(counter, "increment")) == 2
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
+
+
+class Threaded:
+    def start(self, name: str) -> None:
+        thread = threading.Thread(target=time.sleep, args=(3600,), daemon=True)
+        thread.start()
+        Path(f"/proc/self/task/{thread.native_id}/comm").write_text(name)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the names of threads")
+def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() -> None:
+    with members() as here:
+        threaded, supervisor = here.create(Threaded).object_id, leader_of(here)._supervisor
+        for name, is_missed in (("jemalloc_bg_thd", False), ("a pool", True)):
+            here.client.call(calling(threaded, "start", name))
+            slot = max(here.applied_slots())
+            until(lambda: supervisor._standby_slot >= slot and not supervisor._needs_standby)  # noqa: B023
+            assert supervisor._lacks_threads is is_missed

@@ -101,13 +101,16 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(slow.sleep, 9.0)
         time.sleep(0.5)
-        ends = outcomes_of([*limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
+        own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
+        ends = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
         call.result(60)
-    for error, took_s in ends[:6]:
+    assert [each.method for each in concoord.status(sleeping).load.methods][:1] == ["SleeperState.sleep"]
+    for error, took_s in ends[:9]:
         assert isinstance(error, concoord.OutcomeUnknown), error
         assert "may yet be" in str(error)
-        assert LIMIT_S + GRACE_S - 0.1 <= took_s < LIMIT_S + GRACE_S + SLACK_S
-    for error, took_s in ends[6:]:
+        assert "behind SleeperState.sleep" in str(error)
+        assert LIMIT_S < took_s < LIMIT_S + GRACE_S + SLACK_S
+    for error, took_s in ends[9:]:
         assert isinstance(error, concoord.CallTimeout), error
         assert took_s < LIMIT_S + SLACK_S
     counted = slow.count()

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.runtime.methods import blocking, takes
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,
@@ -21,6 +22,48 @@ from concoord_ray.threadingobject import (
 )
 from tests.machine.log import Handle, Log, creation, error
 from tests.objects.calls import Story
+
+
+class SignalActor:
+    """Ray's, ported as the refusal of its ``asyncio.Event`` advises."""
+
+    def __init__(self) -> None:
+        self.ready_event = DEvent()
+
+    def send(self, clear: bool = False) -> None:
+        self.ready_event.set()
+        if clear:
+            self.ready_event.clear()
+
+    @blocking
+    async def wait(self, should_wait: bool = True) -> Any:
+        return self.ready_event.wait() if should_wait else None
+
+
+def test_a_signal_that_is_cleared_at_once_wakes_those_that_wait() -> None:
+    story = Story(SignalActor)
+    story.waits("a", "wait")
+    story.waits("b", "wait")
+    assert story.wakes("c", "send", clear=True) == {"a": True, "b": True}
+    story.waits("a", "wait")
+
+
+class Pool:
+    """Keeps its permits in a primitive, as the documentation of ``@takes`` advises."""
+
+    def __init__(self) -> None:
+        self.permits = DSemaphore(1)
+
+    @takes
+    def borrow(self) -> Any:
+        return self.permits.acquire()
+
+
+def test_the_permit_of_a_holder_that_has_ended_comes_back() -> None:
+    story = Story(Pool)
+    story.call("a", "borrow")
+    story.waits("b", "borrow")
+    assert story.ends("a") == {"b": True}
 
 
 class Parts:
