@@ -439,7 +439,7 @@ class Supervisor:
         fault = self._watchdog.blame(self._executor, may_collect=not self._keeps_garbage)
         self._keeps_garbage |= self._executor.position().is_collecting
         if fault is not None:
-            self._deaths = 1
+            self._deaths, self._warn_at_s = 1, None
             self._failed(fault)
         elif self._deaths >= _UNEXPLAINED_DEATHS:
             raise RuntimeError(f"the executor process has died {self._deaths} times in a row, outside of user code")

@@ -65,6 +65,7 @@ class _SteppingClient(Client):
 
     @override
     def begin(self, call: PendingCall) -> None:
+        call.wait_s = None  # Only ``advance`` ends a method's own timeout, however much real time passes.
         if call.deadline_s is not None:
             self.deadlines[call] = self.replica.time_ns + int((call.deadline_s - time.monotonic()) * 1e9)
         if not self.is_on_loop:

@@ -8,6 +8,7 @@ import queue
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,7 +19,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.pickling.values import imported
-from concoord_ray.testing import LocalEnsemble
+from concoord_ray.testing import LocalEnsemble, local
 from tests.package.test_documents import ROOT, TEXTS, blocks
 
 PATIENCE_S = 20.0
@@ -275,3 +276,13 @@ def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
     assert (done.returncode, "8 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+
+
+def test_real_time_does_not_end_the_timeout_of_a_method() -> None:
+    with local(cancel_timeout_s=0.01) as ensemble:
+        waiting = concoord.Event.remote().wait.remote(0.02)
+        time.sleep(0.2)
+        ensemble.advance(0.01)
+        assert ray.wait([waiting], timeout=0)[0] == []
+        ensemble.advance(0.02)
+        assert ray.get(waiting) is False
