@@ -37,7 +37,7 @@ MEMBER = 1
 def storage(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The directory of an ensemble that is at full strength before and after every test."""
     path = tmp_path_factory.mktemp("disks")
-    settings: dict[str, Any] = {"disk_retry_s": 1.0, "quorum_timeout_s": 2.0, "snapshot_log_bytes": 4 << 10}
+    settings: dict[str, Any] = {"disk_retry_s": 2.5, "quorum_timeout_s": 2.0, "snapshot_log_bytes": 4 << 10}
     concoord.init(NAME, storage=str(path), timeout_s=INIT_TIMEOUT_S, **settings)
     yield path
     concoord.shutdown(NAME)
@@ -197,7 +197,7 @@ def _await_fault(member: MemberStatus, storage: Path, counter: Counted | None = 
 
     def look() -> str | None:
         if counter is not None:
-            counter.increment(50)
+            counter.increment(5)  # Few, since a fault shows only for disk_retry_s.
         now = _now(member)
         assert not (now.alive and now.fault)
         return now.fault
