@@ -35,6 +35,7 @@ nav:
       - docs/from-ray.md
       - docs/objects.md
       - docs/locks.md
+      - docs/work-queues.md
       - docs/time-and-watching.md
       - docs/retried-tasks.md
       - docs/your-tests.md

@@ -70,8 +70,11 @@ from concoord_ray.objects.values import Counter as Counter
 from concoord_ray.objects.values import Dict as Dict
 from concoord_ray.objects.values import Map as Map
 from concoord_ray.objects.values import Set as Set
+from concoord_ray.objects.work_queue import WorkQueue as WorkQueue
 from concoord_ray.protocol.changes import Change as Change
 from concoord_ray.protocol.changes import Watch as Watch
+from concoord_ray.protocol.deliveries import DeadLetter as DeadLetter
+from concoord_ray.protocol.deliveries import Delivery as Delivery
 from concoord_ray.protocol.snapshots import SnapshotFailed as SnapshotFailed
 from concoord_ray.protocol.snapshots import SnapshotUnusable as SnapshotUnusable
 from concoord_ray.runtime.context import now as now

@@ -11,18 +11,17 @@ import concoord_ray as concoord
 
 
 @ray.remote(max_retries=0)
-def consume(jobs: concoord.Queue[int], results: concoord.Map[int, int], crashes: bool) -> None:
+def consume(jobs: concoord.WorkQueue[int], results: concoord.Map[int, int], crashes: bool) -> None:
     with contextlib.suppress(concoord.ShutDown):
         while True:
-            job = jobs.get()
-            if crashes:
-                os._exit(1)
-            time.sleep(0.2)
-            results[job] = job * job  # A job may run twice, so storing its result is safe to repeat.
-            jobs.task_done()
+            with jobs.processing() as delivery:  # The end of the block acknowledges the job.
+                if crashes:
+                    os._exit(1)
+                time.sleep(0.2)
+                results[delivery.item] = delivery.item**2  # A job may run twice, so this step is safe to repeat.
 
 
-jobs = concoord.Queue[int].remote(redeliver=True)  # With options(name=...) it outlives this program too.
+jobs = concoord.WorkQueue[int].remote(visibility_timeout=60)  # With options(name=...) it outlives this program too.
 results = concoord.Map[int, int].remote()
 jobs.put_many(range(20))
 jobs.shutdown()  # Consumers end when all jobs are done.
@@ -32,4 +31,4 @@ try:
 except WorkerCrashedError:
     print("a consumer has crashed in the middle of a job")
 ray.get([consume.remote(jobs, results, False) for _ in range(2)])
-print(f"{len(results)} of 20 jobs are done")
+print(f"{len(results)} of 20 jobs are done, and {len(jobs.dead_letters())} have failed for good")

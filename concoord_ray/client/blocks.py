@@ -32,6 +32,8 @@ from concoord_ray.client.client import Client
 from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.commands import Call, Command
+from concoord_ray.protocol.deliveries import Delivery
+from concoord_ray.runtime.introspection import summary_of
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +47,9 @@ class Taking(NamedTuple):
     giving_back: Callable[[Any], Command]
     #: Timeout of ``take``.
     timeout_s: float | None = None
+    #: Set if the release depends on how the block ends. It makes the command from the result of ``take`` and the
+    #: block's exception, if any. ``giving_back`` is then only for a block whose exit function could not run.
+    finishing: Callable[[Any, BaseException | None], Command] | None = None
 
 
 class _BlockState:
@@ -58,10 +63,13 @@ class _BlockState:
     #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
     #: so it is executed once even if both start it.
     release: PendingCall | None = None
+    #: ``Taking.finishing``, with the result of the acquire.
+    finishing: Callable[[BaseException | None], Command] | None = None
 
     def abandon(self, client: Client) -> None:
         """Release the grant, or cancel the call for it, unless the block has done so. Runs on the client's loop."""
-        client.tracker.cancel(self.release or self.acquire)
+        if not self.acquire.has_raised:
+            client.tracker.cancel(self.release or self.acquire)
         self.acquire.is_taken = True
 
 
@@ -120,7 +128,7 @@ class ContextManager:
         return self._enter(taking, self._entering(taking))
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
-        client, release = self._leaving(block)
+        client, release = self._leaving(block, *exception)
         try:
             client.run(release)
         except BaseException:
@@ -130,7 +138,7 @@ class ContextManager:
 
     def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
         """Release the object. The call starts at once, before the result is awaited."""
-        client, release = self._leaving(block)
+        client, release = self._leaving(block, *exception)
         ended = release.awaitable()
         client.begin(release)
         return self._await_end(ended, release, *exception)
@@ -185,7 +193,15 @@ class ContextManager:
         """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result."""
         ending = block.acquire.ending
         assert ending is not None
-        result = unpack(ending)
+        try:
+            result = unpack(ending)
+        except Exception:
+            # An item that cannot be unpickled here stays delivered, so that the attempt counts. Cancelling the call
+            # would put the item at the front of its queue, again and again.
+            block.acquire.has_raised = taking.finishing is not None
+            raise
+        if taking.finishing is not None:
+            block.finishing = partial(taking.finishing, result)
         release = PendingCall(taking.giving_back(result), False, GIVES_BACK)
         release.session = ending.session  # A later session may hold the same again, for somebody else.
         block.release = release
@@ -194,7 +210,7 @@ class ContextManager:
             self._blocks.setdefault(current_owner(), []).append(block)
         return result
 
-    def _leaving(self, block: _BlockState) -> tuple[Client, PendingCall]:
+    def _leaving(self, block: _BlockState, *exception: Any) -> tuple[Client, PendingCall]:
         """Return the client and the call that release a block.
 
         If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. It releases the
@@ -214,6 +230,8 @@ class ContextManager:
             raise RuntimeError(f"{self!r} was exited, but was not entered")
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
+        if block.finishing is not None:
+            block.release.command = block.finishing(exception[1] if len(exception) > 1 else None)
         block.release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
         return client, block.release
 
@@ -433,6 +451,29 @@ class ForWith:
     aio = remote
 
 
+class _Processing(ForWith):
+    """The ``processing`` method of a work queue."""
+
+    def __init__(self, handle: Any) -> None:
+        super().__init__(handle, "processing", "receive", "ack")
+
+    @override
+    def __call__(self, timeout: float | None = None) -> Acquisition:  # type: ignore[override]
+        """Return a context manager that receives an item, and waits for at most ``timeout`` seconds."""
+        return Acquisition(f"<processing of {self._handle!r}>", partial(self._taking, timeout))
+
+    def _taking(self, timeout: float | None) -> Taking:
+        client, make = self._handle.concoord_caller()
+
+        def nack(delivery: Delivery[Any], reason: str = "the with block was interrupted") -> Any:
+            return make("nack", (delivery.receipt,), {"reason": reason})
+
+        def finish(delivery: Delivery[Any], error: BaseException | None) -> Any:
+            return make("ack", (delivery.receipt,), {}) if error is None else nack(delivery, summary_of(error))
+
+        return Taking(client, make("receive", (timeout,), {}), nack, finishing=finish)
+
+
 def _holding(handle: Any) -> ForWith:
     is_fenced = "acquire_fenced" in handle.concoord_methods()
     return ForWith(
@@ -444,6 +485,7 @@ def _holding(handle: Any) -> ForWith:
 IN_CALLER: dict[str, Callable[[Any], Any]] = {
     "holding": _holding,
     "leading": lambda handle: ForWith(handle, "leading", "campaign", "resign", token=True),
+    "processing": _Processing,
     "read": lambda handle: ForWith(handle, "read", "acquire_read", "release_read", token=False),
     "wait_for": lambda handle: WaitFor(handle.wait.of_caller),
     "watch": WatchMethod,

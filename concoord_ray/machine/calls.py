@@ -59,7 +59,7 @@ _CANCELLED = CallCancelled(
 )
 _TASK_ENDED = CallCancelled(
     "The call was cancelled, because the Ray task that made it has ended, and a task that has ended can hold no lock, "
-    "permit or unfinished item. Make the call in the task or actor that is to hold it."
+    "permit or delivery. Make the call in the task or actor that is to hold it."
 )
 _TIMED_OUT = CallTimeout("The call timed out; it was cancelled, and had no effect: a retry is safe.")
 _WAITS_NO_MORE = CallTimeout(
@@ -199,7 +199,7 @@ class Calls(Host):
             text = (
                 f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
                 f"most {config.max_payload_bytes} fit. Return less at a time, or start the ensemble with a larger "
-                f"max_frame_bytes. Items that it took from a Queue go back there."
+                f"max_frame_bytes. Items that it took from a queue go back there."
             )
             return refuse(ResultTooLarge(text))
         if session.kept_bytes + size > config.max_kept_bytes or kept_bytes + size > _EXCESS * config.max_kept_bytes:

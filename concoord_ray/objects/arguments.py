@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import numbers
 import operator
+
+from concoord_ray.runtime.timer import LONGEST_DELAY_S
 
 #: ``threading.TIMEOUT_MAX`` of 64-bit Linux. It is fixed here, since replicas must agree on it.
 TIMEOUT_MAX_S = 9223372036.0
@@ -45,6 +48,22 @@ def queue_timeout_s(block: bool, timeout: float | None) -> float | None:
     if timeout is not None and timeout < 0:
         raise ValueError("'timeout' must be a non-negative number")
     return wait_timeout_s(timeout)
+
+
+def duration_s(seconds: float, name: str) -> float:
+    """Return the argument ``name``, a time from now, as a float. Raises TypeError or ValueError if it is none."""
+    if isinstance(seconds, bool) or not issubclass(type(seconds), numbers.Real):
+        raise TypeError(f"{name}={seconds!r}: give a number of seconds")
+    if not 0 <= seconds <= LONGEST_DELAY_S:
+        raise ValueError(f"{name}={seconds!r}: give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
+    return float(seconds)
+
+
+def time_limit_s(seconds: float | None, name: str) -> float | None:
+    """Return the argument ``name``, which limits how long a grant lasts. It is positive, or None for no limit."""
+    if seconds == 0:
+        raise ValueError(f"{name}={seconds!r}: give a positive number of seconds, or None for no limit")
+    return None if seconds is None else duration_s(seconds, name)
 
 
 def _refuse_none(blocking: bool | None) -> None:

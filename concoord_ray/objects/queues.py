@@ -28,10 +28,8 @@ from concoord_ray.objects.bases import (
     ShippedContainer,
     ShippedPrimitive,
 )
-from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Held, Waiter, current
+from concoord_ray.runtime.context import CallContext, Waiter, current
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import (
     blocking,
@@ -75,18 +73,14 @@ class _TakenItems(NamedTuple):
     """The items of a ``get``, to be returned if it is cancelled."""
 
     items: tuple[_QueueItem, ...]
-    #: With ``redeliver``, the grant of each item. Otherwise empty.
-    holds: tuple[OutstandingGrant, ...]
 
 
 @stored("Queue")
 class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
-    Each item is taken exactly once, however often the call is retried, and is then gone. With ``redeliver=True`` an
-    item belongs to the consumer that took it until that consumer calls ``task_done``. If the consumer's process or Ray
-    task ends first, the item returns to its place in the queue, so it is processed at least once. ``inspect`` shows who
-    has unfinished items, and who waits for items, for room, or in ``join``.
+    Each item is taken exactly once, however often the call is retried, and is then gone, even if its consumer dies. For
+    items that must come back then, use ``WorkQueue``. ``inspect`` shows who waits for items, for room, or in ``join``.
 
     Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
     a key.
@@ -94,7 +88,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     As with ``queue.Queue``, there is no ``len``, and an empty queue is true: use ``qsize`` and ``empty``.
     """
 
-    def __init__(self, maxsize: int = 0, redeliver: bool = False) -> None:
+    def __init__(self, maxsize: int = 0) -> None:
         self._maxsize = whole_number(maxsize, "maxsize")
         #: The items in the order in which they will be taken. A LIFO queue takes them from the end.
         self._items: deque[_QueueItem] = deque()
@@ -104,8 +98,6 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._is_shut_down = False
         #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
         self._is_drained = False
-        #: With ``redeliver``, the items that were taken and still await their ``task_done``.
-        self._holdings = Holdings(self, by_anyone=False) if redeliver else None
         #: Waiting gets. The note of each is the ``n`` of ``get_many``, or None for ``get``.
         self._getters = WaitQueue()
         #: Waiting puts, each with its items.
@@ -172,22 +164,12 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def task_done(self, n: int = 1) -> None:
         """Report that one taken item, or ``n`` of them, are done; ``join`` waits until all items are done.
 
-        In a queue with ``redeliver`` this finishes the oldest items that the caller's thread or asyncio task has taken.
-        If there are none, it finishes those of the caller's process or Ray task. Raises ValueError, and changes
-        nothing, if the caller has fewer unfinished items, for example because its session expired and its items were
-        redelivered.
+        Raises ValueError, and changes nothing, if fewer items are unfinished.
         """
-        n, owner = at_least_one(n), current().owner
+        n = at_least_one(n)
         if n > self._unfinished:
             raise ValueError("task_done() called too many times")
-        if self._holdings is not None and not self._holdings.has(owner.scope, n):
-            raise ValueError(
-                f"task_done() for {n} items, but this process or Ray task has fewer unfinished ones. If its session "
-                f"expired, its items were redelivered"
-            )
         current().effects.changing()
-        if self._holdings is not None:
-            self._holdings.give_back(owner, n)
         self._unfinished -= n
         self._serve()
 
@@ -196,8 +178,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def join(self) -> None:
         """Wait until ``task_done`` was called for every item that was put.
 
-        Items taken by a process that died are never done, unless the queue has ``redeliver``. Limit the waiting with
-        ``join.options(timeout=...)``.
+        Items taken by a process that died are never done. Limit the waiting with ``join.options(timeout=...)``.
         """
         return cast("None", self._joiners.park(self)) if self._unfinished > 0 else None
 
@@ -205,8 +186,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def shutdown(self, immediate: bool = False) -> None:
         """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``get`` when no item is left.
 
-        This applies to waiting calls too. With ``immediate=True`` the remaining items are dropped. In a queue with
-        ``redeliver``, ``get`` still waits while another process has unfinished items, since they may come back.
+        This applies to waiting calls too. With ``immediate=True`` the remaining items are dropped.
         """
         current().effects.changing()
         self._is_shut_down = True
@@ -239,16 +219,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     # The hooks of ``Primitive``.
 
     @override
-    def _held(self) -> tuple[int, Iterable[Held]]:
-        return (0, ()) if self._holdings is None else self._holdings.held()
-
-    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         return self._getters, self._putters, self._joiners
-
-    @override
-    def _would_hold(self, waiter: Waiter) -> bool:
-        return self._holdings is not None and waiter.queue is self._getters
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -268,22 +240,9 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._remove(item)
                 self._drop(item)
             item.is_withdrawn = True
-        for index, item in enumerate(grant.items if isinstance(grant, _TakenItems) else ()):
-            comes_back, undone = 1, 0
-            if self._holdings is not None:
-                comes_back, undone = self._holdings.undo(grant.holds[index])
-            self._unfinished += undone
-            if comes_back:
-                self._put_back(item)
+        for item in grant.items if isinstance(grant, _TakenItems) else ():
+            self._put_back(item)
         self._serve()
-
-    @override
-    def _release_scope(self, scope: Scope) -> None:
-        """Put the scope's unfinished items back, for others to take."""
-        if self._holdings is not None:
-            for hold, _ in self._holdings.end(scope):
-                self._put_back(hold.item)
-            self._serve()
 
     def _offer(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
         if self._is_shut_down:
@@ -302,22 +261,11 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             got = self._take(current(), most)
             self._serve()
             return got
-        if self._is_at_end() or (self._is_shut_down and self._has_taken(current().owner.scope)):
+        if self._is_shut_down:
             raise ShutDown
         if timeout_s == 0:
             raise Empty
         return self._getters.park(self, timeout_s=timeout_s, note=most)
-
-    def _is_at_end(self) -> bool:
-        may_come_back = self._holdings is not None and self._holdings.total > 0 and not self._is_drained
-        return self._is_shut_down and not self._items and not may_come_back
-
-    def _has_taken(self, scope: Scope) -> bool:
-        """Return whether a scope has unfinished items.
-
-        After a shutdown, such a scope must not wait in ``get``: two scopes could otherwise wait for each other's items.
-        """
-        return self._holdings is not None and self._holdings.has(scope)
 
     def _has_room(self, count: int) -> bool:
         return self._maxsize <= 0 or len(self._items) + count <= self._maxsize
@@ -343,8 +291,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         effects = current().effects
         effects.changing()
         items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
-        holds = () if self._holdings is None else tuple(self._holdings.add(call, item=item) for item in items)
-        effects.granted(call.session, call.seq, self, _TakenItems(items, holds))
+        effects.granted(call.session, call.seq, self, _TakenItems(items))
         return items[0].value if most is None else [item.value for item in items]
 
     def _put_back(self, item: _QueueItem) -> None:
@@ -360,7 +307,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _serve(self) -> None:
         """Serve waiting gets and puts as far as possible, and wake the calls that no longer need to wait.
 
-        Calls of ``join`` return when all items are done. After a shutdown, gets raise ShutDown when no item can come.
+        Calls of ``join`` return when all items are done. After a shutdown, gets raise ShutDown when no item is left.
         """
         while True:
             if self._items and (getter := self._getters.pop()) is not None:
@@ -372,7 +319,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 break
         while self._unfinished == 0 and (joiner := self._joiners.pop()) is not None:
             self._joiners.wake(joiner, None)
-        while self._is_at_end() and (getter := self._getters.pop()) is not None:
+        while self._is_shut_down and (getter := self._getters.pop()) is not None:
             self._getters.wake(getter, Raised(ShutDown()))
 
     def _admit(self, putter: Waiter) -> None:

@@ -12,8 +12,6 @@ oldest grant of all. A release that matches no grant adds a permit.
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
 since then no grant was outstanding, the release would have had no grant to match, and so it adds a permit.
-
-Queues use the same records (``Holdings``) for items that come back if their consumer ends.
 """
 
 from __future__ import annotations
@@ -50,16 +48,15 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 @stored("OutstandingGrant")
 class OutstandingGrant:
-    """One grant of permits, or of a queue's item. ``left`` is how much of it has not been returned yet."""
+    """One grant of permits. ``left`` is how many of them have not been returned yet."""
 
-    __slots__ = ("item", "left", "number", "owner", "peers", "returns", "since_ns")
+    __slots__ = ("left", "number", "owner", "peers", "returns", "since_ns")
 
-    def __init__(self, number: int, owner: Owner, since_ns: int, amount: int, item: Any) -> None:
+    def __init__(self, number: int, owner: Owner, since_ns: int, amount: int) -> None:
         self.number = number
         self.owner = owner
         self.since_ns = since_ns
         self.left = amount
-        self.item = item
         #: All outstanding grants that a release by this grant's owner could be matched to, including this grant.
         self.peers: OrderedDict[int, OutstandingGrant] = OrderedDict()
         #: How much of this grant each owner has released.
@@ -73,7 +70,7 @@ _Key = tuple[Any, ...]
 
 @stored("Holdings")
 class Holdings:
-    """The outstanding grants of one primitive. Iterates over them, the oldest first."""
+    """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
 
     def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
         """With ``by_anyone``, a process may release the grants of other processes."""
@@ -93,11 +90,11 @@ class Holdings:
         """Return the number of outstanding grants, and a report on each grant, the oldest first."""
         return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
-    def add(self, call: CallContext | Waiter, amount: int = 1, item: Any = None) -> OutstandingGrant:
+    def add(self, call: CallContext | Waiter, amount: int) -> OutstandingGrant:
         """Record a grant to a call."""
         effects, owner = current().effects, call.owner
         self._grants += 1
-        hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount, item)
+        hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
         for key in _keys(owner):
             self._by_key.setdefault(key, OrderedDict())[hold.number] = hold
         hold.peers = self._by_key[self._widest(owner)]
@@ -105,7 +102,7 @@ class Holdings:
         effects.holds(owner.scope, self._primitive)
         return hold
 
-    def has(self, scope: Scope, amount: int = 1) -> bool:
+    def has(self, scope: Scope, amount: int) -> bool:
         """Return whether a scope holds at least this amount."""
         for hold in self._by_key.get((scope,), {}).values():
             amount -= hold.left
@@ -140,12 +137,12 @@ class Holdings:
             new += returned if was_settled else self.give_back(owner, returned)
         return back, new
 
-    def end(self, scope: Scope) -> list[tuple[OutstandingGrant, int]]:
-        """Take back all that a scope holds. Return each grant, and how much of it was outstanding."""
-        ended = [(hold, hold.left) for hold in self._by_key.get((scope,), {}).values()]
-        for hold, left in ended:
-            self._reduce(hold, left)
-        return ended
+    def end(self, scope: Scope) -> int:
+        """Take back all that a scope holds, and return the amount."""
+        before = self.total
+        for hold in list(self._by_key.get((scope,), {}).values()):
+            self._reduce(hold, hold.left)
+        return before - self.total
 
     def _widest(self, owner: Owner) -> _Key:
         """Return the key that selects all grants that a release by this owner can be matched to."""
@@ -322,7 +319,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @override
     def _release_scope(self, scope: Scope) -> None:
         """Free the scope's permits."""
-        self._add(sum(left for _, left in self._holdings.end(scope)))
+        self._add(self._holdings.end(scope))
 
     def _check_can_be_had(self, n: int) -> None:
         if self._bound is not None and n > self._bound:

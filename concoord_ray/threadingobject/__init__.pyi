@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from concoord_ray.objects import events, locks, queues, rate_limiter, semaphores
+from concoord_ray.objects import events, locks, queues, rate_limiter, semaphores, work_queue
 from concoord_ray.objects.locks import DMultiLock as DMultiLock
 
 DBoundedSemaphore = semaphores.BoundedSemaphore
@@ -16,6 +16,7 @@ DRateLimiter = rate_limiter.RateLimiter
 DRLock = locks.RLock
 DRWLock = locks.RWLock
 DSemaphore = semaphores.Semaphore
+DWorkQueue = work_queue.WorkQueue
 
 # These attributes are methods only on handles.
 class DBarrier(events.Barrier):

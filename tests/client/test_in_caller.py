@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import queue
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,8 +13,8 @@ import pytest
 from concoord_ray import MultiLock
 from concoord_ray.api.handle import Handle
 from concoord_ray.client.blocks import IN_CALLER
-from concoord_ray.errors import CallTimeout
-from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore
+from concoord_ray.errors import CallTimeout, ConcoordError
+from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle
 from tests.machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
@@ -129,6 +130,86 @@ def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEn
     assert election.leader() is None
 
 
+def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: LocalEnsemble) -> None:
+    jobs = ensemble.make(WorkQueue, 2)
+    jobs.put_many(["bad", "good"])
+    with pytest.raises(KeyError), jobs.processing() as delivery:
+        raise KeyError(delivery.item)
+    with jobs.processing() as delivery:
+        assert (delivery.item, holders(jobs)) == ("good", [None])
+        delivery.__dict__["item"] = (each for each in "It cannot be pickled, and is not sent back.")
+    with pytest.raises(KeyboardInterrupt), jobs.processing():
+        raise KeyboardInterrupt("stop")
+    assert [(each.item, each.reason) for each in jobs.dead_letters()] == [("bad", "KeyboardInterrupt: stop")]
+    for timeout in (0, 0.01):
+        with pytest.raises(queue.Empty), jobs.processing(timeout):
+            raise AssertionError("there is no item")
+    assert holders(jobs) == []
+
+
+def test_processing_leaves_a_delivery_alone_that_is_over(ensemble: LocalEnsemble) -> None:
+    jobs = ensemble.make(WorkQueue)
+    jobs.put("job")
+    with jobs.processing() as first:
+        assert jobs.nack(first) is True
+        second = jobs.receive()
+    assert jobs.ack(second) is True
+
+
+def test_async_processing_acks_and_nacks_if_its_task_is_cancelled(ensemble: LocalEnsemble) -> None:
+    jobs = ensemble.make(WorkQueue)
+
+    async def hang(began: asyncio.Event) -> None:
+        async with jobs.processing():
+            began.set()
+            await asyncio.Event().wait()
+
+    async def work() -> int:
+        began = asyncio.Event()
+        waiting, hanging = (asyncio.create_task(hang(began)) for _ in range(2))
+        await asyncio.sleep(0)
+        waiting.cancel()
+        await jobs.put.aio("job")
+        await began.wait()
+        hanging.cancel()
+        await asyncio.wait([waiting, hanging])
+        async with jobs.processing() as delivery:
+            return int(delivery.attempt)
+
+    assert asyncio.run(asyncio.wait_for(work(), 20)) == 2
+    assert (jobs.qsize(), holders(jobs)) == (0, [])
+
+
+def test_processing_nacks_if_its_exit_function_never_runs(
+    ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: Any) -> None:
+        raise KeyboardInterrupt
+
+    jobs = ensemble.make(WorkQueue)
+    jobs.put("job")
+    monkeypatch.setattr("concoord_ray.client.blocks.ContextManager._leaving", interrupted)
+    with pytest.raises(KeyboardInterrupt), jobs.processing():
+        pass
+    assert jobs.receive.options(timeout=20)().attempt == 2
+
+
+def test_an_item_that_cannot_be_unpickled_does_not_block_its_queue(
+    ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: Any) -> None:
+        raise ImportError
+
+    jobs = ensemble.make(WorkQueue)
+    jobs.put_many(["foreign", "good"])
+    with monkeypatch.context() as patch:
+        patch.setattr("concoord_ray.client.calls.decode", refuse)
+        with pytest.raises(ConcoordError, match="cannot be unpickled"), jobs.processing():
+            pass
+    ensemble.settle()
+    assert jobs.receive().item == "good"
+
+
 def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
     reading = ensemble.make(RWLock).read
     for refused in (reading.remote, reading.aio):
@@ -138,6 +219,6 @@ def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
 
 def test_methods_that_run_in_the_caller_need_a_handle() -> None:
     found = {name for cls in (Election, Lock, RWLock, Semaphore) for name in vars(cls) if name in IN_CALLER}
-    assert found | {"wait_for", "watch"} == set(IN_CALLER)
+    assert found | {"processing", "wait_for", "watch"} == set(IN_CALLER)
     with pytest.raises(OnlyByHandle):
         RWLock().read()

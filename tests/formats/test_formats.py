@@ -66,7 +66,10 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert holder.call(ids["lingering"], "locked") is True
     assert [result(reply) for reply in log.pass_time(6)] == [False]
     assert holder.call(ids["lingering"], "locked") is False
-    assert [result(reply) for reply in holder.send(CloseSession())] == [*[True] * 6, "task", None]
+    assert [each.item for each in holder.call(ids["tasks"], "dead_letters")] == ["dead"]
+    *granted, delivery, _ = (result(reply) for reply in holder.send(CloseSession()))
+    assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)
+    assert log.open().call(ids["tasks"], "qsize") == 1
 
 
 def test_the_present_format_has_golden_files_of_two_pythons() -> None:

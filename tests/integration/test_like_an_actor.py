@@ -271,7 +271,7 @@ def the_returned_ref_of_a_call_that_would_hold_something(kind: Kind) -> Any:
     if kind is ACTORS:
         queue, method = kind.shelf.remote(), "take"
     else:
-        queue, method = concoord.Queue.remote(redeliver=True), "get"
+        queue, method = concoord.WorkQueue.remote(), "receive"
     ref = get(in_task(lambda queue: getattr(queue, method).remote(), queue))
     ray.wait([ref], timeout=NOTICED_S if kind is ACTORS else WAIT_S)
     get(queue.put.remote("item"))

@@ -68,34 +68,6 @@ def test_a_queue_gives_each_item_to_one_consumer() -> None:
     assert (jobs.qsize(), jobs.full(), jobs.empty()) == (5, True, False)
 
 
-def test_a_queue_redelivers_the_jobs_of_killed_workers_and_failed_tasks(drivers: Drivers) -> None:
-    @ray.remote(max_retries=0)
-    def fail(jobs: concoord.Queue) -> None:
-        raise RuntimeError(jobs.get())
-
-    jobs = concoord.PriorityQueue.options(name="jobs").remote(redeliver=True)
-    jobs.put_many([(2, "later"), (1, "now")])
-    worker = drivers.start(
-        """
-        import time
-        print(concoord.get("jobs").get(), flush=True)
-        time.sleep(600)
-        """
-    )
-    assert worker.line() == "(1, 'now')"
-    with pytest.raises(RuntimeError, match="later"):
-        ray.get(fail.remote(jobs), timeout=WAIT_S)
-    assert jobs.get(timeout=WAIT_S) == (2, "later")
-    done = jobs.join.remote()
-    worker.kill()
-    assert jobs.get(timeout=WAIT_S) == (1, "now")
-    jobs.task_done(2)
-    ray.get(done, timeout=WAIT_S)
-    jobs.shutdown()
-    with pytest.raises(concoord.ShutDown):
-        ray.get(jobs.get.remote(), timeout=WAIT_S)
-
-
 def test_a_holders_only_semaphore_refuses_releases_by_others() -> None:
     @ray.remote
     def release(permits: concoord.Semaphore) -> None:

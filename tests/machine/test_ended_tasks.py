@@ -7,7 +7,18 @@ from typing import Any
 import pytest
 
 from concoord_ray.machine import calls
-from concoord_ray.objects import Barrier, Condition, Event, Lock, Queue, RateLimiter, RLock, RWLock, Semaphore
+from concoord_ray.objects import (
+    Barrier,
+    Condition,
+    Event,
+    Lock,
+    Queue,
+    RateLimiter,
+    RLock,
+    RWLock,
+    Semaphore,
+    WorkQueue,
+)
 from concoord_ray.runtime.methods import blocking, when
 from concoord_ray.threadingobject import DEvent, DLock
 from tests.objects.calls import RestoredStory, Story
@@ -50,7 +61,7 @@ class Gate:
 
 @STORIES
 def test_the_puts_of_an_ended_task_arrive_in_order(kind: type[Story]) -> None:
-    story = kind(Queue, 1, redeliver=True)
+    story = kind(Queue, 1)
     for item in range(3):
         story.does(TASK, "put", item)
     assert story.end("worker", task="task") == {}
@@ -108,9 +119,9 @@ def test_a_call_that_would_hold_something_is_cancelled_with_its_task(
     assert story.does(TASK, *wait) | story.end("worker", task="task") == {TASK: "CallCancelled"}
 
 
-def test_a_get_that_must_be_finished_is_cancelled_with_its_task() -> None:
-    story = Story(Queue, redeliver=True)
-    story.does(TASK, "get")
+def test_a_receive_is_cancelled_with_its_task() -> None:
+    story = Story(WorkQueue)
+    story.does(TASK, "receive")
     assert story.end("worker", task="task") == {TASK: "CallCancelled"}
 
 

@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.errors import StorageError
 from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Condition, Counter, Lock, Map, Queue
+from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.protocol.messages import Reply
@@ -70,13 +70,13 @@ def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
 def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: bool) -> None:
     log = FreezingLog()
     client, gone = log.open(), log.open()
-    queue = client.create(Queue, redeliver=True)
+    queue = client.create(WorkQueue)
     client.call(queue, "put_many", ["gone", "task", "alive", "cancelled"])
-    gone.call(queue, "get")
+    gone.call(queue, "receive")
     for owner in ("main@task", "main", "main"):
-        client.call(queue, "get", owner=owner)
+        client.call(queue, "receive", owner=owner)
     cancel = Cancel(client.seq)
-    client.park(queue, "get")
+    client.park(queue, "receive")
     log.freeze(queue)
     if restores:
         log.restore()
@@ -85,9 +85,9 @@ def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: 
     assert log.thaw(queue) == []
     client.send(cancel)
     other = log.open()
-    assert other.call(queue, "get_many", 9) == ["gone", "task", "cancelled"]
+    assert sorted(each.item for each in other.call(queue, "receive_many", 9)) == ["cancelled", "gone", "task"]
     client.send(CloseSession())
-    assert other.call(queue, "get") == "alive"
+    assert other.call(queue, "receive").item == "alive"
 
 
 def test_alarms_ring_after_the_thaw() -> None:

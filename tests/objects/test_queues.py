@@ -1,19 +1,16 @@
-"""Queues: as in ``queue``, also when calls are cancelled or the taker of an item ends."""
+"""Queues: as in ``queue``, also when calls are cancelled."""
 
 from __future__ import annotations
 
 import queue
 import random
-from typing import Any
 
 import pytest
 
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
-from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask
 from concoord_ray.runtime.methods import blocking, method_flags, readonly, when
 from concoord_ray.threadingobject import DQueue
-from tests.machine.log import Log, calling, result
 from tests.objects.calls import Story
 
 KINDS = (Queue, LifoQueue, PriorityQueue)
@@ -267,56 +264,13 @@ def test_join_waits_until_every_item_is_done() -> None:
     assert story.does("g", "task_done") == {"g": ValueError}
 
 
-@pytest.mark.parametrize("cls", KINDS)
-def test_an_unfinished_item_returns_if_its_taker_ends(cls: type) -> None:
-    story = Story(cls, redeliver=True)
-    story.does("p", "put_many", [1, 2, 3, 4])
-    first, second = story.does("dead", "get_many", 2)["dead"]
-    story.does("dead", "task_done")
-    assert story.does("j", "join") == {}
-    assert [holder.owner for holder in story.read("inspect").holders] == ["main"]
-    assert story.end("dead") == {}
-    assert story.does("g", "get") == {"g": second}
-    assert first != second
-    assert story.does("g", "get_many", 9)["g"] == ([3, 4] if cls is not LifoQueue else [2, 1])
-    assert story.does("g", "task_done", 3) == {"g": None, "j": None}
-    story.end("g")
-    assert story.read("empty") is True
-
-
-def test_the_unfinished_item_of_an_ended_ray_task_goes_to_a_waiting_get() -> None:
-    story = Story(Queue, redeliver=True)
+def test_an_item_is_gone_when_its_taker_ends() -> None:
+    story = Story(Queue)
     story.does("p", "put", "a")
-    story.does("w:1@task", "get")
-    assert story.does("g", "get") == {}
-    assert story.end("w", task="task") == {"g": "a"}
-
-
-def test_task_done_raises_if_the_process_has_no_unfinished_item() -> None:
-    story = Story(Queue, redeliver=True)
-    story.does("p", "put_many", "ab")
-    story.does("g:1", "get")
-    story.does("g:2", "get")
-    assert story.does("p", "task_done") == {"p": ValueError}
-    story.does("g:2", "task_done")
-    assert [holder.owner for holder in story.read("inspect").holders] == ["1"]
-    story.does("g:2", "task_done")  # Another thread of the same process may.
-    assert story.does("j", "join") == {"j": None}
-
-
-def test_task_done_does_not_count_for_the_item_of_a_cancelled_get() -> None:
-    """The caller has said of its first item that it is done, and its first by the books was one that it never saw."""
-    story = Story(Queue, redeliver=True)
-    story.does("p", "put_many", "ab")
-    story.does("g", "get")
-    unseen = story.session("g").seq
-    assert story.does("g", "get") == {"g": "b"}
-    story.does("g", "task_done")
-    story.session("g").send(Cancel(unseen))
-    assert story.does("j", "join") == {}
-    assert story.end("g") == {}
-    assert story.does("h", "get_many", 9) == {"h": ["a"]}
-    assert story.does("h", "task_done") == {"h": None, "j": None}
+    story.does("dead", "get")
+    assert story.read("inspect").holders == ()
+    story.end("dead")
+    assert story.read("empty") is True
 
 
 # The end.
@@ -351,82 +305,11 @@ def test_shutdown_is_the_exception_of_pythons_queue() -> None:
     assert ShutDown is getattr(queue, "ShutDown")  # noqa: B009
 
 
-def test_get_waits_after_shutdown_while_an_item_could_still_return() -> None:
-    story = Story(Queue, redeliver=True)
-    story.does("p", "put_many", "ab")
-    story.does("dead", "get")
-    story.does("g", "get")
-    story.does("x", "shutdown")
-    assert story.does("g", "get") == {"g": ShutDown}, "it waits for itself"
-    assert story.does("h", "get_nowait") == {"h": queue.Empty}
-    assert story.does("h", "get") == {}
-    assert story.does("i", "get") == {}
-    assert story.end("dead") == {"h": "a"}
-    story.does("g", "task_done")
-    assert story.does("h", "task_done") == {"h": None, "i": ShutDown}
-
-
-def test_items_that_return_after_an_immediate_shutdown_are_dropped() -> None:
-    story = Story(Queue, redeliver=True)
+def test_the_item_of_a_cancelled_get_is_dropped_after_an_immediate_shutdown() -> None:
+    story = Story(Queue)
     story.does("p", "put", "a")
-    story.does("dead", "get")
+    story.does("g", "get")
     story.does("j", "join")
     story.does("x", "shutdown", immediate=True)
-    assert story.does("g", "get") == {"g": ShutDown}
-    assert story.end("dead") == {"j": None}
+    assert story.cancel("g") == {"j": None}
     assert story.read("empty") is True
-
-
-# Random calls of all methods.
-
-
-def draw_call(rng: random.Random, number: int) -> tuple[str, dict[str, Any]]:
-    timeout = rng.choice(({}, {"timeout": 0.2}, {"block": False}))
-    return rng.choice(
-        (
-            ("put", {"item": number, **timeout}),
-            ("put_many", {"items": [number, number + 1], **timeout}),
-            ("get", timeout),
-            ("get_many", {"n": 2, **timeout}),
-            ("task_done", {"n": rng.choice((1, 1, 2))}),
-        )
-    )
-
-
-@pytest.mark.parametrize("cls", KINDS)
-@pytest.mark.parametrize("seed", range(5))
-def test_no_item_is_lost_or_done_twice_after_random_calls(cls: type, seed: int) -> None:
-    """Every item that was put is in the queue, with a worker, or done."""
-    rng, log = random.Random(f"{cls}{seed}"), Log()
-    clients = [log.open() for _ in range(3)]
-    jobs = clients[0].create(cls, 3, redeliver=True)
-    for number in range(0, 600, 2):
-        place, draw = rng.randrange(3), rng.random()
-        client = clients[place]
-        if draw < 0.8:
-            method, keywords = draw_call(rng, number)
-            client.send(calling(jobs, method, owner=rng.choice(("1", "2", "1@task")), **keywords))
-        elif draw < 0.9:
-            client.send(Cancel(rng.randint(max(1, client.seq - 5), client.seq + 1)))
-        elif draw < 0.95:
-            log.pass_time(0.1)
-        elif draw < 0.97:
-            client.send(EndTask("task"))
-        else:
-            client.send(CloseSession())
-            clients[place] = log.open()
-        check(log.machines[0].objects.instances()[0][1])
-    last = log.open()
-    for client in clients:
-        client.send(CloseSession())
-    while result(last.read(jobs, "qsize")):
-        last.call(jobs, "task_done", len(last.call(jobs, "get_many", 9)))
-    assert last.call(jobs, "join") is None
-
-
-def check(jobs: Any) -> None:
-    held = [hold.item for hold in jobs._holdings]
-    assert not any(item.is_queued for item in held)
-    assert all(item.is_queued for item in jobs._items)
-    assert jobs._unfinished == len(held) + len(jobs._items)
-    assert not (jobs._items and len(jobs._getters))

@@ -117,6 +117,12 @@ def _queue(put: Draw) -> tuple[Use, ...]:
     )
 
 
+def _receipt(rng: random.Random) -> dict[str, Any]:
+    """Guess the receipt of one of the first deliveries."""
+    item_id = rng.randint(1, 4)
+    return {"delivery": f"{item_id}/{item_id + rng.randint(0, 1)}"}
+
+
 FAMILIES = {
     "lock": Family(((objects.Lock,),), _mutex(1)),
     "rlock": Family(((objects.RLock,),), _mutex(1)),
@@ -152,8 +158,21 @@ FAMILIES = {
     ),
     "latch": Family(((objects.CountDownLatch, 40),), (Use(1, "wait", _timeout, 3), Use(1, "count_down"))),
     "queue": Family(((objects.Queue, 2),), _queue(lambda rng: [rng.random()])),
-    "queue that redelivers": Family(((objects.LifoQueue, 2, True),), _queue(lambda rng: [rng.random()])),
-    "priority queue": Family(((objects.PriorityQueue, 3, True),), _queue(lambda rng: rng.randint(1, 9))),
+    "lifo queue": Family(((objects.LifoQueue, 2),), _queue(lambda rng: [rng.random()])),
+    "priority queue": Family(((objects.PriorityQueue, 3),), _queue(lambda rng: rng.randint(1, 9))),
+    "work queue": Family(
+        ((objects.WorkQueue, 2, 0.5, 3),),
+        (
+            Use(1, "put", lambda rng: {"item": [rng.random()], "delay": rng.choice((0, 0.4)), **_timeout(rng)}, 3),
+            Use(1, "put_many", lambda rng: {"items": "ab", "delay": rng.choice((0, 0.4))}),
+            Use(1, "receive", _timeout, 4),
+            Use(1, "receive_many", _number("n", 3)),
+            Use(1, "ack", _receipt, 3),
+            Use(1, "nack", lambda rng: {**_receipt(rng), "delay": rng.choice((0, 0.4))}, 3),
+            Use(1, "extend", lambda rng: {**_receipt(rng), "seconds": 1}, 2),
+            *(Use(1, method) for method in ("dead_letters", "redrive", "join", "inspect")),
+        ),
+    ),
     "election": Family(
         ((objects.Election,),),
         (

@@ -109,18 +109,23 @@ class NothingIsLeftHeld:
 
 
 class EveryJobIsDoneOnce:
-    """Every job that was put into the queue is done once, or still there at the end."""
+    """Every job that was put into the work queue is acknowledged once, or is a dead letter or ready at the end."""
 
     def check(self, operations: list[Operation]) -> None:
         jobs = [each for each in operations if each.object == "jobs"]
         ordered = {each.args[0] for each in jobs if each.op == "put" and each.result is None}
-        done = Tally(each.args[0] for each in jobs if each.op == "done" and each.result is None)
-        done.update(each.result for each in jobs if each.op == "get_nowait" and isinstance(each.result, str))
-        maybe = {each.args[0] for each in jobs if each.op == "done" and each.is_open}
+        done = Tally(each.args[0].item for each in jobs if each.op == "ack" and each.result is True)
+        for each in jobs:
+            if each.op in ("receive_many", "dead_letters") and isinstance(each.result, list):
+                done.update(left.item for left in each.result)
+        maybe = {each.args[0].item for each in jobs if each.op == "ack" and each.is_open}
         if missing := ordered - done.keys() - maybe:
             raise Broken(self, f"jobs are lost: {sorted(missing)}")
         if twice := [job for job, times in done.items() if times > 1]:
             raise Broken(self, f"jobs are done more than once: {twice}")
+        ended = Tally(each.args[0].receipt for each in jobs if each.op in ("ack", "nack") and each.result is True)
+        if twice := [receipt for receipt, times in ended.items() if times > 1]:
+            raise Broken(self, f"deliveries have ended more than once: {twice}")
 
 
 class OnlyTheBugIsQuarantined:

@@ -31,6 +31,7 @@ from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
+from tests.sim.work_queue_workload import WorkScripts
 from tests.sim.workload import Record, Scripts, Thread
 
 #: The share of the writes to a journal that fail during the storm.
@@ -275,6 +276,7 @@ class FullStack(Cluster[Life]):
             Kind.THREADING: ThreadingScripts,
             Kind.LOCKS: LockScripts,
             Kind.GRANTS: GrantScripts,
+            Kind.WORK: WorkScripts,
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
             Kind.STALLS: BugScripts,

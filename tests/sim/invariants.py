@@ -46,9 +46,9 @@ from concoord_ray.threadingobject import (
     DCountDownLatch,
     DEvent,
     DLock,
-    DQueue,
     DRWLock,
     DSemaphore,
+    DWorkQueue,
 )
 from tests.objects.counted import CountedSemaphore
 
@@ -675,13 +675,18 @@ def _counted(semaphore: Any) -> str:
     return "" if semaphore.is_exact else "its permits do not match the acquires and releases"
 
 
-def _queue(queue: Any) -> str:
-    first, out = queue._putters.first(), queue._holdings.total
-    if (queue._items and len(queue._getters)) or (first is not None and queue._has_room(len(first.note))):
+def _work_queue(queue: Any) -> str:
+    first = queue._putters.first()
+    if (queue._ready and len(queue._receivers)) or (first is not None and queue._has_room(len(first.note[0]))):
         return "a call waits, though there is an item or room"
-    if queue._unfinished != len(queue._items) + out:
-        return f"{queue._unfinished} items are not done, {len(queue._items)} are there and {out} are taken"
-    return _holdings(queue._holdings)
+    in_flight = list(queue._in_flight.values())
+    ids = [*queue._ready, *queue._delayed, *queue._dead, *(item.id for item in in_flight)]
+    if len(ids) != len(set(ids)):
+        return "an item is in two places"
+    if any(item.attempts > (queue._max_attempts or item.attempts) for item in in_flight):
+        return "an item has had too many attempts"
+    timed = [*queue._delayed.values(), *(in_flight if queue._visibility_timeout_s else ())]
+    return "an item has no alarm" if any(not (item.alarm and item.alarm.deadline_ns) for item in timed) else ""
 
 
 def _bounded(semaphore: Any) -> str:
@@ -704,7 +709,7 @@ _JUDGES: tuple[tuple[type, Callable[[Any], str]], ...] = (
     (DCountDownLatch, _latch),
     (DSemaphore, _semaphore),
     (CountedSemaphore, _counted),
-    (DQueue, _queue),
+    (DWorkQueue, _work_queue),
     (DBoundedSemaphore, _bounded),
     (DEvent, _event),
     (DBarrier, _barrier),

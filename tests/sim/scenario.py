@@ -40,6 +40,8 @@ class Kind(Enum):
     LOCKS = "locks"
     #: FULL with clients that take permits and jobs, and make new ones.
     GRANTS = "grants"
+    #: FULL with consumers of a work queue that hang, fail, end, and finish out of order.
+    WORK = "work"
     #: FULL beside an object whose methods crash and hang.
     BUGS = "bugs"
     #: BUGS that strike by chance.

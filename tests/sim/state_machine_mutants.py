@@ -28,10 +28,10 @@ from concoord_ray.threadingobject import (
     DCountDownLatch,
     DEvent,
     DLock,
-    DQueue,
     DRLock,
     DRWLock,
     DSemaphore,
+    DWorkQueue,
 )
 from tests.sim.mutants import Mutant, replacing
 from tests.sim.scenario import Kind
@@ -437,8 +437,16 @@ def _only_what_is_out(original: Any) -> Any:
     return undo
 
 
-def _is_never_done(self: Holdings, owner: Any, amount: int) -> int:
-    return 0
+def _acks_without_effect(self: Any, delivery: Any) -> bool:
+    return self._find(delivery) is not None
+
+
+def _finds_by_id(self: Any, delivery: Any) -> Any:
+    return next((item for item in self._in_flight.values() if item.id == delivery.id), None)
+
+
+def _drops(self: Any, item: Any, *_: Any) -> None:
+    self._end_delivery(item)
 
 
 GRANTS = (
@@ -459,23 +467,37 @@ GRANTS = (
     Mutant(
         "a dead worker's job is not redelivered",
         Kind.GRANTS,
-        lambda: patch.multiple(DQueue, _release_scope=lambda self, scope: None),
+        lambda: patch.multiple(DWorkQueue, _release_scope=lambda self, scope: None),
         frozenset({"NothingIsLeftHeld", "EveryJobIsDoneOnce"}),
         50,
     ),
     Mutant(
-        "the job of a cancelled get is not redelivered",
+        "the job of a cancelled receive is not redelivered",
         Kind.GRANTS,
-        lambda: patch.multiple(DQueue, _give_back=lambda self, grant: None),
+        lambda: patch.multiple(DWorkQueue, _give_back=lambda self, grant: None),
         frozenset({"NothingIsLeftHeld", "EveryJobIsDoneOnce"}),
         100,
     ),
     Mutant(
         "a finished job is redelivered when its worker dies",
         Kind.GRANTS,
-        replacing(Holdings, "give_back", _is_never_done),
-        frozenset({"NoLostWakeups", "EveryJobIsDoneOnce"}),
+        replacing(DWorkQueue, "ack", _acks_without_effect),
+        frozenset({"NothingIsLeftHeld", "EveryJobIsDoneOnce"}),
         20,
+    ),
+    Mutant(
+        "a job whose attempt has failed is dropped",
+        Kind.WORK,
+        replacing(DWorkQueue, "_fail", _drops),
+        frozenset({"EveryJobIsDoneOnce"}),
+        20,
+    ),
+    Mutant(
+        "a late ack ends the next delivery of its job",
+        Kind.WORK,
+        replacing(DWorkQueue, "_find", _finds_by_id),
+        frozenset({"EveryJobIsDoneOnce"}),
+        100,
     ),
 )
 

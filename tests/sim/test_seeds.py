@@ -28,6 +28,7 @@ JOBS = 2
         (Kind.THREADING, WHOLE),
         (Kind.LOCKS, WHOLE // 2),
         (Kind.GRANTS, WHOLE // 2),
+        (Kind.WORK, WHOLE // 4),
         (Kind.BUGS, WHOLE // 4),
         (Kind.FLAKY, WHOLE // 4),
         (Kind.STALLS, WHOLE // 4),

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, Queue, RLock, Semaphore
+from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore, WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, EndTask
+from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import when
 from tests.objects.counted import Signals
@@ -216,7 +217,7 @@ class GrantScripts(Scripts):
     objects = (
         ("signals", Signals, ()),
         ("permits", Semaphore, (SHARED_PERMITS,)),
-        ("jobs", Queue, (QUEUE_SIZE, True)),
+        ("jobs", WorkQueue, (None, None, QUEUE_SIZE)),
     )
     readers = 0.0
 
@@ -227,9 +228,7 @@ class GrantScripts(Scripts):
         """Also work on the jobs that are left."""
         yield self._call(name, "permits state", "inspect", of="permits", readonly=True)
         yield self._call(name, "jobs state", "inspect", of="jobs", readonly=True)
-        item: Any = None
-        while not isinstance(item, Raised):
-            item = yield self._call(name, "jobs", "get_nowait")
+        yield self._call(name, "jobs", "receive_many", 1000, 0)
 
     def _send_signal(self, name: str) -> Script:
         yield self._call(name, "signals", "release", self._rng.choice((1, 1, 2)))
@@ -266,17 +265,17 @@ class GrantScripts(Scripts):
     def _work(self, name: str) -> Script:
         """Take a job; mostly do it."""
         process = self._new_process(name)
-        get = Call(self._ids["jobs"], "get", name, values.encode_arguments((), {"timeout": 0.5}))
-        job = yield Ask(process, "jobs", "acquire", (), get, **self._patience())
+        receive = Call(self._ids["jobs"], "receive", name, values.encode_arguments((), {"timeout": 0.5}))
+        job = yield Ask(process, "jobs", "acquire", (), receive, **self._patience())
         if job is Lost.UNKNOWN:
             yield EndSession()
-        elif isinstance(job, str):
+        elif isinstance(job, Delivery):
             yield Sleep(self._rng.uniform(0, 0.2))
             if self._rng.random() < 0.1:
                 yield EndSession()
             elif (
                 self._record.acquisitions[process].session == self._client.session_id
             ):  # Else another worker has the job.
-                done = yield Ask(name, "jobs", "done", (job,), Call(self._ids["jobs"], "task_done", name, b""))
+                done = yield self._call(name, "jobs", "ack", job)
                 if isinstance(done, Lost):
                     yield EndSession()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore
+from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import Command, DescribeObject, EndSession, Entry, ListUses, encode_message
 from concoord_ray.protocol.reports import SessionUses, Uses, decode_report, decode_session_uses, decode_uses
 from concoord_ray.runtime.methods import when
@@ -93,11 +93,11 @@ def test_the_report_is_limited_to_the_objects_with_most_waiters(log: Log) -> Non
 def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log) -> None:
     client = log.open()
     shelf = client.create(Shelf, name="shelf")
-    jobs = client.create(Queue, redeliver=True, name="jobs")
+    jobs = client.create(WorkQueue, name="jobs")
     table = client.create(RWLock, name="table")
     client.park(shelf, "borrow")
     client.call(jobs, "put", 1)
-    client.call(jobs, "get")
+    client.call(jobs, "receive")
     client.park(jobs, "join")
     client.call(table, "acquire_read")
     found = {each.name: each for each in uses(log).used}

@@ -80,3 +80,21 @@ async def containers() -> None:
     jobs.put.remote("text")  # type: ignore[call-overload]
     concoord.Set[int].remote().add("a")  # type: ignore[arg-type]
     concoord.AtomicReference[str].remote("a").set(1)  # type: ignore[arg-type]
+
+
+async def work_queues() -> None:
+    jobs = concoord.WorkQueue[str].options(name="jobs").remote(max_attempts=3)
+    delivery = assert_type(jobs.receive(timeout=1), concoord.Delivery[str])
+    assert_type(await jobs.receive_many.aio(2), list[concoord.Delivery[str]])
+    assert_type(ray.get(jobs.ack.remote(delivery)), bool)
+    assert_type(jobs.extend(delivery.receipt, 5), bool)
+    with jobs.processing() as first:
+        assert_type(first.item, str)
+    async with jobs.processing(timeout=1) as second:
+        assert_type(second.attempt, int)
+    assert_type(jobs.redrive(assert_type(jobs.dead_letters(), list[concoord.DeadLetter[str]])), int)
+    concoord.WorkQueue.remote().put(object(), delay=1)
+
+    jobs.put(1)  # type: ignore[arg-type]
+    jobs.ack(delivery.id)  # type: ignore[arg-type]
+    jobs.task_done()  # type: ignore[operator]
