@@ -2,9 +2,10 @@
 
 Invariants:
 
-- In any ``t`` seconds of ensemble time, at most ``burst + rate * t`` permits are granted. Ensemble time runs no faster
-  than the leaders' clocks.
-- An alarm is set exactly while calls wait. It rings when the bucket has enough permits for the first waiting call.
+- In any ``t`` seconds of ensemble time with one rate, at most ``burst + rate * t`` permits are granted. Ensemble time
+  runs no faster than the leaders' clocks. A change of the rate adds no permits.
+- An alarm is set exactly while calls wait and the rate is not 0. It rings when the bucket has enough permits for the
+  first waiting call.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from concoord_ray.runtime.methods import (
 )
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.runtime.typed import method
-from concoord_ray.runtime.waiting import WaitQueue
+from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 
 @stored("RateLimiter")
@@ -44,13 +45,11 @@ class RateLimiter(ShippedPrimitive):
     def __init__(self, rate: float, burst: int = 1) -> None:
         if not 0 < rate < math.inf:
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second")
-        if whole_number(burst, "burst") < 1:
-            raise ValueError(f"burst={burst!r}: give one or more permits")
         self._rate = float(rate)
-        self._burst = int(burst)
-        #: The number of permits that were left after the last grant, and the time of that grant.
+        self._burst = _checked_burst(burst)
+        #: The number of permits that were left after the last grant or change of the rate, and the time of that.
         self._left = float(burst)
-        self._granted_ns = 0
+        self._left_ns = 0
         #: Waiting calls, each with the number of permits that it wants.
         self._queue = WaitQueue()
         self._alarm: Alarm | None = None
@@ -70,7 +69,7 @@ class RateLimiter(ShippedPrimitive):
         """
         timeout_s, n = semaphore_timeout_s(blocking, timeout), at_least_one(n)
         if n > self._burst:
-            raise ValueError(f"n={n}: this limiter grants at most burst={self._burst} permits at once")
+            raise self._too_many(n)
         current().effects.changing()
         if self._queue.turn() is None and self._take(n):
             return True
@@ -79,6 +78,25 @@ class RateLimiter(ShippedPrimitive):
         parked: bool = self._queue.park(self, timeout_s=timeout_s, note=n)
         self._serve()
         return parked
+
+    @method
+    def set_rate(self, rate: float, burst: int | None = None) -> None:
+        """Change the rate, and ``burst`` unless it is None. This applies to waiting calls too. A retry is safe.
+
+        A rate of 0 pauses the limiter: it grants nothing, not even saved permits, until the rate is set again. Saved
+        permits are kept, up to the new ``burst``. A waiting call that wants more than that raises ValueError.
+        """
+        if not 0 <= rate < math.inf:
+            raise ValueError(f"rate={rate!r}: give a positive number of permits a second, or 0 to pause")
+        rate, burst = float(rate), self._burst if burst is None else _checked_burst(burst)
+        effects = current().effects
+        effects.changing()
+        self._left, self._left_ns = min(self._permits(), float(burst)), effects.time_ns
+        self._rate, self._burst = rate, burst
+        for waiter in [each for each in self._queue if each.note > burst and effects.waits(each)]:
+            self._queue.remove(waiter)
+            self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
+        self._serve()
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
@@ -98,13 +116,17 @@ class RateLimiter(ShippedPrimitive):
         self._serve()
 
     def _permits(self) -> float:
-        return min(self._burst, self._left + (current().effects.time_ns - self._granted_ns) * self._rate / 1e9)
+        return min(self._burst, self._left + (current().effects.time_ns - self._left_ns) * self._rate / 1e9)
 
     def _take(self, n: int) -> bool:
         permits = self._permits()
-        if permits >= n:
-            self._left, self._granted_ns = permits - n, current().effects.time_ns
-        return permits >= n
+        if permits < n or self._rate == 0:
+            return False
+        self._left, self._left_ns = permits - n, current().effects.time_ns
+        return True
+
+    def _too_many(self, n: int) -> ValueError:
+        return ValueError(f"n={n}: this limiter grants at most burst={self._burst} permits at once")
 
     def _serve(self) -> None:
         """Grant permits to waiting calls while the bucket has enough, and set the alarm for the next waiter."""
@@ -113,6 +135,12 @@ class RateLimiter(ShippedPrimitive):
         while (waiter := self._queue.turn()) is not None and self._take(waiter.note):
             self._queue.remove(waiter)
             self._queue.wake(waiter, True)
-        if waiter is not None:
+        if waiter is not None and self._rate > 0:
             refilled_in_s = (waiter.note - self._permits()) / self._rate
             self._alarm = current().effects.alarm(self, min(refilled_in_s, LONGEST_DELAY_S))
+
+
+def _checked_burst(burst: int) -> int:
+    if whole_number(burst, "burst") < 1:
+        raise ValueError(f"burst={burst!r}: give one or more permits")
+    return int(burst)

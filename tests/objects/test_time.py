@@ -243,6 +243,33 @@ def test_a_limiter_serves_in_order_and_skips_those_who_left() -> None:
     assert "burst=3" in str(story.fails("a", "acquire", 4))
 
 
+def test_a_new_rate_applies_to_waiting_calls_from_then_on() -> None:
+    story = RestoredStory(RateLimiter, rate=1, burst=4)
+    story.call("a", "acquire", 4)
+    assert story.does("two", "acquire", 2) == story.does("four", "acquire", 4) == story.does("one", "acquire") == {}
+    story.waits_for(1)
+    assert story.does("a", "set_rate", 4, burst=2) == {"a": None, "four": ValueError}
+    assert [story.waits_for(seconds) for seconds in (0.2, 0.05, 0.2, 0.05)] == [{}, {"two": True}, {}, {"one": True}]
+    story.waits_for(60)
+    story.call("a", "set_rate", 1, 100)
+    assert [story.call("a", "acquire", n, blocking=False) for n in (3, 2)] == [False, True]
+
+
+def test_a_paused_limiter_grants_nothing_and_saves_no_more() -> None:
+    story = RestoredStory(RateLimiter, rate=1, burst=3)
+    story.call("a", "acquire", 2)
+    story.call("a", "set_rate", 0)
+    assert story.call("a", "acquire", blocking=False) is False
+    assert story.does("first", "acquire") == story.does("second", "acquire") == {}
+    assert story.log.applied.next_deadline_ns is None
+    story.does("impatient", "acquire", timeout=1)
+    assert story.waits_for(60) == {"impatient": False}
+    for bad in ((-1,), (float("nan"),), (1, 0)):
+        assert story.does("a", "set_rate", *bad) == {"a": ValueError}
+    assert story.does("a", "set_rate", 1) == {"a": None, "first": True}
+    assert story.waits_for(1) == {"second": True}
+
+
 @settings(max_examples=40)
 @given(st.floats(0.5, 50), st.lists(st.tuples(st.floats(0, 3), st.integers(1, 3)), max_size=20))
 def test_no_interval_exceeds_the_rate_however_late_alarms_are(rate: float, calls: list[tuple[float, int]]) -> None:
