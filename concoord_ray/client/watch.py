@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
+import secrets
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from typing_extensions import override
 
 from concoord_ray.client.calls import PARKS
 from concoord_ray.client.client import Client
-from concoord_ray.errors import CallTimeout
+from concoord_ray.errors import CallTimeout, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.signatures import seconds_of
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+#: A watch asks for as many changes as its user takes in a second, within these bounds. So a fast user catches up with
+#: a burst in few calls, and a slow one still asks often enough to count as an active reader.
+_FEWEST, _MOST = 100, 10_000
 
 
 class _WatchedHandle(Protocol):
@@ -29,31 +36,51 @@ class _WatchedHandle(Protocol):
 class _WatchByCalls(Watch[K, V]):
     """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
-    def __init__(self, watched: _WatchedHandle, after: int, timeout: float | None) -> None:
+    def __init__(self, watched: _WatchedHandle, reader: str, after: int, timeout: float | None) -> None:
         self.version = after
         self._watched = watched
+        self._reader = reader
         self._timeout_s = timeout
         self._received: deque[Change[K, V]] = deque()
+        #: The number of changes in the last reply, and when it arrived.
+        self._count, self._received_s = 0, 0.0
+        #: The most changes to ask for. It is lowered if they do not fit into a reply.
+        self._most = _MOST
 
     @override
     def __next__(self) -> Change[K, V]:
-        if not self._received:
-            client, make = self._watched.concoord_caller()
-            command = make("changes", (self.version, self._timeout_s), {})
-            self._received += client.call(command, flags=PARKS, wait_s=seconds_of(self._timeout_s))
+        while not self._received:
+            with self._asking() as (client, command):
+                self._receive(client.call(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
         return self._take()
 
     @override
     async def __anext__(self) -> Change[K, V]:
-        if not self._received:
-            client, make = self._watched.concoord_caller()
-            command = make("changes", (self.version, self._timeout_s), {})
-            self._received += await client.call_async(command, flags=PARKS, wait_s=seconds_of(self._timeout_s))
+        while not self._received:
+            with self._asking() as (client, command):
+                self._receive(await client.call_async(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
         return self._take()
 
-    def _take(self) -> Change[K, V]:
-        if not self._received:
+    @contextlib.contextmanager
+    def _asking(self) -> Iterator[tuple[Client, Call]]:
+        """Give the call for the next changes. If its result is too large, the next call asks for fewer."""
+        per_s = self._count / max(time.monotonic() - self._received_s, 1e-6)
+        limit = min(max(_FEWEST, int(per_s)), self._most)
+        client, make = self._watched.concoord_caller()
+        try:
+            yield client, make("changes", (self.version, self._timeout_s), {"limit": limit, "reader": self._reader})
+        except ResultTooLarge:
+            if limit == 1:
+                raise
+            self._most = max(1, limit // 4)
+
+    def _receive(self, changes: list[Change[K, V]]) -> None:
+        if not changes:
             raise CallTimeout(f"{self._watched!r} has not changed for {self._timeout_s} s. The watch is still usable.")
+        self._received += changes
+        self._count, self._received_s = len(changes), time.monotonic()
+
+    def _take(self) -> Change[K, V]:
         self.version = self._received[0].version
         return self._received.popleft()
 
@@ -67,14 +94,16 @@ class WatchMethod:
     def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
-        latest = client.call(make("version", (), {}), wait_s=seconds_of(timeout))
-        return _WatchByCalls(self._watched, latest if after is None else after, timeout)
+        reader = secrets.token_hex(8)
+        latest = client.call(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
+        return _WatchByCalls(self._watched, reader, latest if after is None else after, timeout)
 
     async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
-        latest = await client.call_async(make("version", (), {}), wait_s=seconds_of(timeout))
-        return _WatchByCalls(self._watched, latest if after is None else after, timeout)
+        reader = secrets.token_hex(8)
+        latest = await client.call_async(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
+        return _WatchByCalls(self._watched, reader, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. ``watch`` has no ``.remote()``, because the iterator works only in the calling process."""

@@ -3,15 +3,19 @@
 Invariants: Versions count up from 1 without gaps. Applying all changes from version 1 onwards gives the object's
 contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest write are
 never dropped.
+
+One slot can have thousands of writes, and no reader can ask in between. So beyond its last ``max_writes`` writes, the
+history keeps those that an *active* reader has yet to get: one that waits, or has asked within ``_ACTIVE_NS``. Only the
+limit in bytes holds for every reader.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from typing_extensions import override
 
@@ -33,7 +37,8 @@ _DEFAULT_WRITES = 1000
 #: plus ``_CHANGE_BYTES`` for each change that it made.
 _MAX_BYTES = 32 << 20
 _CHANGE_BYTES = 200
-_CHANGES_PER_REPLY = 100
+#: A reader is active for this long after its last call was answered.
+_ACTIVE_NS = 30 * 10**9
 
 
 @stored("WriteRecord")
@@ -47,9 +52,17 @@ class _WriteRecord:
     changes: int = 0
 
 
+@stored("ReaderPlace")
+class _ReaderPlace(NamedTuple):
+    """The version after which an active reader may still need the changes."""
+
+    version: int
+    until_ns: int
+
+
 @stored("History")
 class History(Primitive):
-    """The changes of the last ``max_writes`` writes of one object."""
+    """The changes of the last ``max_writes`` writes of one object, and those that active readers need."""
 
     def __init__(self) -> None:
         self.version = 0
@@ -57,7 +70,12 @@ class History(Primitive):
         self._changes: dict[int, Change[Any, Any]] = {}
         self._writes: deque[_WriteRecord] = deque()
         self._size_bytes = 0
+        #: Waiting calls, each with the name of its reader.
         self._queue = WaitQueue()
+        #: The active readers by name. The one that has asked longest ago comes first.
+        self._readers: OrderedDict[str, _ReaderPlace] = OrderedDict()
+        #: No active reader needs the changes up to this version. It is computed anew at most once in a slot.
+        self._read_version = self._read_version_ns = 0
 
     def add(self, key: Any, value: Any, *, deleted: bool = False) -> None:
         """Record a change, and answer the waiting calls with it."""
@@ -69,29 +87,55 @@ class History(Primitive):
         self._writes[-1].changes += 1
         self.version += 1
         change = self._changes[self.version] = Change(self.version, key, value, deleted)
-        self.trim()
         while (waiter := self._queue.pop()) is not None:
+            self.keep_for(waiter.note, self.version - 1)
             self._queue.wake(waiter, [change])
+        self.trim()
 
     def trim(self) -> None:
         """Drop the oldest writes until the history is within ``max_writes`` and ``_MAX_BYTES``.
 
-        The latest write is always kept.
+        The latest write is always kept. Writes that an active reader needs are dropped only for their size.
         """
         while len(self._writes) > 1 and (
-            len(self._writes) > self.max_writes or self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
+            self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
+            or (len(self._writes) > self.max_writes and not self._is_oldest_needed())
         ):
             oldest = self._writes.popleft()
             self._size_bytes -= oldest.size_bytes
             for _ in range(oldest.changes):
                 del self._changes[self.version - len(self._changes) + 1]
 
+    def keep_for(self, reader: str | None, version: int) -> None:
+        """Make a reader active, and keep the changes after this version for it. The default reader is the caller."""
+        reader = _name_of(reader)
+        current().effects.changing()
+        self._forget_idle_readers()
+        self._readers.pop(reader, None)
+        self._readers[reader] = _ReaderPlace(version, current().effects.time_ns + _ACTIVE_NS)
+        self._read_version = min(self._read_version, version)
+
+    def _forget_idle_readers(self) -> None:
+        readers, now_ns = self._readers, current().effects.time_ns
+        while readers and next(iter(readers.values())).until_ns <= now_ns:
+            readers.popitem(last=False)
+
+    def _is_oldest_needed(self) -> bool:
+        """Return whether an active reader may still need a change of the oldest write."""
+        last = self.version - len(self._changes) + self._writes[0].changes
+        now_ns = current().effects.time_ns
+        if last > self._read_version and (now_ns != self._read_version_ns or not self._readers):
+            self._forget_idle_readers()
+            self._read_version = min((each.version for each in self._readers.values()), default=self.version)
+            self._read_version_ns = now_ns
+        return last > self._read_version
+
     def protect_latest(self) -> None:
         """Replace the value in the latest change by a copy, because the object is about to modify it in place."""
         latest = self._changes[self.version]
         self._changes[self.version] = replace(latest, value=current().effects.copy(self.object_id, latest.value))
 
-    def after(self, version: int, timeout_s: float | None) -> list[Change[Any, Any]]:
+    def after(self, version: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Change[Any, Any]]:
         """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
         earliest = self.version - len(self._changes)
         if not earliest <= version <= self.version:
@@ -103,10 +147,11 @@ class History(Primitive):
                 f"{earliest} to {self.version}. {why}. Call watch() without a version, then read the object's contents "
                 f"again."
             )
+        self.keep_for(reader, version)
         if version == self.version and timeout_s != 0:
-            parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s)
+            parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, note=_name_of(reader))
             return parked
-        return [self._changes[each] for each in range(version + 1, self.version + 1)[:_CHANGES_PER_REPLY]]
+        return [self._changes[each] for each in range(version + 1, self.version + 1)[:limit]]
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
@@ -114,7 +159,13 @@ class History(Primitive):
 
     @override
     def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
+        self.keep_for(waiter.note, self.version)
         return []
+
+
+def _name_of(reader: str | None) -> str:
+    owner = current().owner
+    return f"{owner.session}/{owner.name}" if reader is None else str(reader)
 
 
 class Watchable(ShippedContainer, Generic[K, V]):
@@ -139,23 +190,35 @@ class Watchable(ShippedContainer, Generic[K, V]):
 
     @method
     @blocking
-    def changes(self, after: int, timeout: float | None = None) -> list[Change[K, V]]:
-        """Wait for changes after the version ``after``, and return up to 100 of them.
+    def changes(
+        self, after: int, timeout: float | None = None, *, limit: int = 100, reader: str | None = None
+    ) -> list[Change[K, V]]:
+        """Wait for changes after the version ``after``, and return up to ``limit`` of them.
 
-        Return an empty list if there is no change within ``timeout`` seconds.
+        Return an empty list if there is no change within ``timeout`` seconds. For the next 30 seconds, the object keeps
+        the changes after ``after`` for this ``reader``, which is any unique name. The default is the calling thread.
         """
-        return self._watched().after(whole_number(after, "after"), wait_timeout_s(timeout))
+        after, timeout_s = whole_number(after, "after"), wait_timeout_s(timeout)
+        if whole_number(limit, "limit") < 1:
+            raise ValueError(f"limit={limit!r}: give one or more")
+        return self._watched().after(after, timeout_s, limit, reader)
 
     @method
-    def version(self) -> int:
-        """Return the version of the latest change, for ``watch(after=...)``."""
-        return self._watched().version
+    def version(self, *, reader: str | None = None) -> int:
+        """Return the version of the latest change, for ``watch(after=...)``.
+
+        If a ``reader`` is named, the object keeps the later changes for it, as in ``changes``.
+        """
+        history = self._watched()
+        if reader is not None:
+            history.keep_for(reader, history.version)
+        return history.version
 
     @method
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
-        """Keep the changes of the last ``writes`` calls, for watchers that are behind.
+        """Keep the changes of the last ``writes`` calls, for watchers that pause or resume later.
 
-        Fewer are kept if the arguments of these calls exceed 32 MB together.
+        More are kept for a watcher that keeps reading. Fewer are kept if the changes exceed 32 MB together.
         """
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")

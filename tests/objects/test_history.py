@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from concoord_ray import CallTimeout, Change, HistoryLost
 from concoord_ray.objects import AtomicLong, AtomicReference, Map, history
+from tests.machine.log import calling
 from tests.objects.calls import RestoredStory, Story
 from tests.support.local import local_ensemble
 
@@ -64,6 +65,59 @@ def test_history_is_bounded_by_writes_and_bytes_but_has_all_of_the_last(monkeypa
     for version, why in ((2, "fallen behind"), (7, "another object")):
         error = story.fails("a", "changes", version)
         assert (type(error), why in str(error)) == (HistoryLost, True)
+
+
+def burst(story: Story, writes: int) -> None:
+    """Make this many writes in one slot."""
+    writer = story.session("writer")
+    story.log.decide(*(writer.entry(calling(story.object_id, "set", "k", n)) for n in range(writes)))
+
+
+def kept(story: Story) -> int:
+    return len(story.log.machines[1].objects.instances()[0][1]._history._changes)
+
+
+def test_a_reader_that_has_waited_for_long_gets_all_of_a_burst() -> None:
+    story = Story(Map)
+    story.waits("reader", "changes", 0)
+    story.passes(3600)
+    burst(story, 1200)
+    assert [each.value for each in story.call("reader", "changes", 1, limit=2000)] == list(range(1, 1200))
+
+
+def test_changes_are_kept_for_the_slowest_active_reader_and_no_longer() -> None:
+    story = RestoredStory(Map)
+    story.call("a", "keep_history", 2)
+    for reader in ("fast", "slow"):
+        story.call("a", "version", reader=reader)
+    burst(story, 10)
+    for version in range(4):
+        story.passes(29)
+        story.call("a", "changes", story.call("a", "version"), 0, reader="fast")
+        assert story.call("a", "changes", version, limit=1, reader="slow") == [Change(version + 1, "k", version)]
+        burst(story, 1)
+        assert kept(story) == 11
+    story.passes(30)
+    burst(story, 1)
+    assert kept(story) == 2
+    assert isinstance(story.fails("a", "changes", 4, reader="slow"), HistoryLost)
+
+
+def test_an_active_reader_does_not_lift_the_limit_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "_MAX_BYTES", 10_000)
+    story = Story(Map)
+    story.waits("reader", "changes", 0)
+    burst(story, 100)
+    assert isinstance(story.fails("reader", "changes", 1), HistoryLost)
+
+
+def test_a_watch_asks_for_fewer_changes_if_they_do_not_fit_into_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch, max_frame_bytes=1 << 20) as here:
+        blobs = here.make(Map)
+        changes = blobs.watch(timeout=20)
+        for n in range(12):
+            blobs.set(n, bytes([n]) * 200_000)
+        assert [next(changes).key for _ in range(12)] == list(range(12))
 
 
 def test_a_change_in_place_does_not_rewrite_history() -> None:
