@@ -77,12 +77,12 @@ class MultiLock(ContextManager):
 
     @property
     def acquire(self) -> _Given[bool]:
-        """Like ``Lock.acquire``, with ``blocking``, ``timeout`` and ``name``."""
+        """Like ``Lock.acquire``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
         return _Given(self._first.acquire_all, self._others, False)
 
     @property
     def acquire_fenced(self) -> _Given[int]:
-        """Like ``Lock.acquire_fenced``, with ``blocking``, ``timeout`` and ``name``."""
+        """Like ``Lock.acquire_fenced``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
         return _Given(self._first.acquire_all, self._others, True)
 
     @property

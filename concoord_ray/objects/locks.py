@@ -6,6 +6,8 @@ The holder is an *owner*: one thread or asyncio task, within one process and Ray
 A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
 token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
 
+A grant with a ``ttl`` also ends after that time, so that a holder that hangs does not keep the lock (``expiries``).
+
 **Lock, RLock.** At most one owner holds a lock at a time. Each grant has a token above all earlier ones of the whole
 ensemble. No call waits for a free lock, unless it also waits for other locks that are not free. Calls of ``lost`` are
 answered before the next grant. With the option ``linger``, a lock stays taken for some time after its holder has ended
@@ -40,6 +42,7 @@ from typing_extensions import override
 
 from concoord_ray.objects.arguments import (
     lock_timeout_s,
+    time_limit_s,
     wait_timeout_s,
     whole_number,
 )
@@ -49,6 +52,7 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
     ignoring_command,
 )
+from concoord_ray.objects.expiries import LATE_RELEASE, Claim, Expiries
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
@@ -82,9 +86,17 @@ class _LockRequest(NamedTuple):
     linger_s: float = 0.0
     #: All requested locks, if there are several.
     locks: tuple[Lock, ...] = ()
+    #: How long the grant lasts at most.
+    ttl_s: float | None = None
 
 
 _REQUEST, _FENCED_REQUEST = _LockRequest(), _LockRequest(fenced=True)
+
+
+def _with_options(request: _LockRequest, linger: float, ttl: float | None) -> _LockRequest:
+    if linger == 0.0 and ttl is None:
+        return request
+    return request._replace(linger_s=wait_timeout_s(linger) or 0.0, ttl_s=time_limit_s(ttl, "ttl"))
 
 
 @stored("LockGrant")
@@ -115,6 +127,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._known_token: int | None = None
         self._since_ns = 0
         self._linger_s = 0.0
+        self._ttl_s: float | None = None
+        self._expiries: Expiries | None = None
         #: Set while the holder has ended and the lock lingers.
         self._lingering: Alarm | None = None
         #: Calls of ``acquire``, and condition waits that need their lock again, each with its ``_LockRequest``.
@@ -128,7 +142,13 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @takes
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, linger: float = 0.0
+        self,
+        blocking: bool = True,
+        timeout: float = -1,
+        *,
+        name: str | None = None,
+        linger: float = 0.0,
+        ttl: float | None = None,
     ) -> bool:
         """Acquire the lock and return True.
 
@@ -137,26 +157,33 @@ class Lock(ShippedPrimitive, Enterable[int]):
         ``inspect()`` shows the caller by its ``name``. With ``linger``, the lock stays taken for that many seconds
         after the caller's process or Ray task has ended without releasing it. During that time only a caller with the
         same ``name`` can get the lock, at once and with a new token. This lets a restarted program take its lock back.
+
+        With ``ttl``, the caller loses the lock that many seconds after the grant, even if its process lives. ``lost``
+        then returns True, and the caller's ``release`` raises RuntimeError instead of freeing another caller's lock.
         """
         current().name_caller(name)
-        request = _REQUEST if linger == 0.0 else _LockRequest(linger_s=wait_timeout_s(linger) or 0.0)
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), request))
+        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), _with_options(_REQUEST, linger, ttl)))
 
     @method
     @takes
     def acquire_fenced(
-        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, linger: float = 0.0
+        self,
+        blocking: bool = True,
+        timeout: float = -1,
+        *,
+        name: str | None = None,
+        linger: float = 0.0,
+        ttl: float | None = None,
     ) -> int:
         """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
         current().name_caller(name)
-        request = (
-            _FENCED_REQUEST if linger == 0.0 else _LockRequest(fenced=True, linger_s=wait_timeout_s(linger) or 0.0)
-        )
-        return self._acquire(lock_timeout_s(blocking, timeout), request)
+        return self._acquire(lock_timeout_s(blocking, timeout), _with_options(_FENCED_REQUEST, linger, ttl))
 
     @method
     @in_caller
-    def holding(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
+    def holding(
+        self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0, ttl: float | None = None
+    ) -> Block[int]:
         """Use as ``with lock.holding(...) as token:``, or with ``async with``, to pass arguments to ``with lock``.
 
         Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments are those of ``acquire``.
@@ -166,7 +193,11 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @gives_back
     def release(self, token: int | None = None) -> None:
-        """Release the lock. Raises RuntimeError if it is not locked, or if ``token`` is not the current token."""
+        """Release the lock.
+
+        Raises RuntimeError if it is not locked, if ``token`` is not the current one, or if the caller's ``ttl`` is
+        over.
+        """
         self._leave(token)
         self._admit()
 
@@ -181,10 +212,15 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def lost(self, token: int | None = None) -> bool:
         """Wait until the grant with this ``token`` ends. The default is the grant that the caller's process holds now.
 
-        Return True if the lock was taken away (by the expiry of the holder's session, the end of its Ray task, or
-        ``force_release``), or if this process cannot renew its lease. Return False if the lock was released normally.
-        Raises RuntimeError if there is no such grant.
+        Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
+        task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
+        normally. Raises RuntimeError if there is no such grant. For a grant whose ``ttl`` is over already, this returns
+        True at once, until its holder has tried to release it.
         """
+        if (expiries := self._expiries) is not None and (
+            expiries.late(current().owner, self._claims()) if token is None else expiries.has_expired(token)
+        ):
+            return True
         mine = self._holder is not None and self._holder.session == current().session
         if self._holder is None or not (mine if token is None else self._is_current(token)):
             raise RuntimeError("cannot await the loss of a lock that is not held")
@@ -197,8 +233,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
             return False
         effects = current().effects
         effects.changing()
+        self._end_grant(taken=True)
         self._token = effects.next_token()
-        self._free(taken=True)
+        self._admit()
         return True
 
     @method
@@ -219,6 +256,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         timeout: float = -1,
         *,
         name: str | None = None,
+        ttl: float | None = None,
     ) -> int:
         """Acquire this lock and the locks in ``others``: either all of them or none.
 
@@ -227,7 +265,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """
         current().name_caller(name)
         locks = DMultiLock([self, *others])
-        return (locks.acquire_fenced if fenced else locks.acquire)(blocking=blocking, timeout=timeout)
+        return (locks.acquire_fenced if fenced else locks.acquire)(blocking=blocking, timeout=timeout, ttl=ttl)
 
     @method
     @gives_back
@@ -242,6 +280,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _leave(self, token: int | None) -> None:
         """Release the lock without granting it to the next call yet."""
+        if self._expiries is not None:
+            self._refuse_if_late(self._expiries, token)
         if self._holder is None:
             raise RuntimeError("release unlocked lock")
         self._check_token(token)
@@ -254,6 +294,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
             self._depth -= grant.depth
             if self._depth <= 0:
                 self._end_grant(taken=False)
+        elif self._expiries is not None:
+            self._expiries.forget(grant.token, grant.depth)
 
     def _admit(self) -> bool:
         """Grant the lock, if it is free, to the next call that can have it. Return whether it was granted."""
@@ -294,6 +336,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._known_token = request.known_token
         self._since_ns = effects.time_ns
         self._linger_s = request.linger_s
+        self._ttl_s = request.ttl_s
+        if request.ttl_s is not None:
+            self._expiries = self._expiries or Expiries(self)
+            self._expiries.start(owner, self._holders_token(), request.ttl_s)
         effects.holds(owner.scope, self)
 
     # Steps that ``Condition`` applies to its lock.
@@ -307,8 +353,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
         Return a request that gives the lock back to the same holder, with the same count and options.
         """
-        known = self._token if self._known_token is None else self._known_token
-        request = _LockRequest(depth=self._depth, known_token=known, linger_s=self._linger_s)
+        request = _LockRequest(
+            depth=self._depth, known_token=self._holders_token(), linger_s=self._linger_s, ttl_s=self._ttl_s
+        )
         self._free(taken=False)
         return request
 
@@ -383,9 +430,29 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Free the lock when its ``linger`` time is over."""
         self._free(taken=True)
 
+    def _expire(self, owner: Owner, number: int) -> int:
+        """Free the lock when its ``ttl`` is over. A holder that has ended will not try to release it."""
+        unreleased = self._depth if self._lingering is None else 0
+        self._free(taken=True)
+        return unreleased
+
+    def _holders_token(self) -> int:
+        """Return the token that the holder got from ``acquire``."""
+        return self._token if self._known_token is None else self._known_token
+
+    def _claims(self) -> Iterable[Claim]:
+        return () if self._holder is None else (Claim(self._holder, self._holders_token(), self._depth),)
+
+    def _refuse_if_late(self, expiries: Expiries, token: int | None) -> None:
+        """Raise RuntimeError if a release is for a grant that has expired."""
+        if expiries.take_late(current().owner, self._claims()) if token is None else expiries.forget(token, 1):
+            raise RuntimeError(LATE_RELEASE)
+
     def _end_grant(self, *, taken: bool) -> None:
         effects = current().effects
         effects.changing()
+        if self._expiries is not None:
+            self._expiries.stop(self._holders_token())
         if self._holder is not None:
             effects.holds_no_more(self._holder.scope, self)
             effects.released(self._since_ns)
@@ -435,7 +502,8 @@ class RLock(Lock):
     """A re-entrant lock: its owner may acquire it again, and must release it as often. Only its owner may release it.
 
     The owner is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
-    another, it is a new owner. Acquiring the lock again gives the same token.
+    another, it is a new owner. Acquiring the lock again gives the same token. Only the ``ttl`` of the
+    first ``acquire`` counts.
     """
 
     def __init__(self) -> None:
@@ -461,6 +529,8 @@ class RLock(Lock):
     @override
     def _leave(self, token: int | None) -> None:
         """Undo one ``acquire``. Raises RuntimeError if the caller does not own the lock."""
+        if self._expiries is not None:
+            self._refuse_if_late(self._expiries, token)
         call = current()
         if not self._is_owned_by(call.owner):
             raise RuntimeError("cannot release un-acquired lock")
@@ -523,17 +593,19 @@ class DMultiLock(Primitive):
         return f"<{type(self).__name__} {list(self._locks)}>"
 
     @ignoring_command
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> bool:
         """Acquire all locks. Return True, or False if they are not all free within ``timeout`` seconds.
 
         If the call has to wait, the result is ``PARKED``, which your method must return too.
         """
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), _LockRequest(locks=self._locks)))
+        request = _LockRequest(locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
+        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), request))
 
     @ignoring_command
-    def acquire_fenced(self, blocking: bool = True, timeout: float = -1) -> int:
+    def acquire_fenced(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
-        return self._acquire(lock_timeout_s(blocking, timeout), _LockRequest(fenced=True, locks=self._locks))
+        request = _LockRequest(fenced=True, locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
+        return self._acquire(lock_timeout_s(blocking, timeout), request)
 
     @ignoring_command
     def release(self, token: int | None = None) -> None:
@@ -763,9 +835,13 @@ class RWLock(ShippedPrimitive):
 
     def __init__(self) -> None:
         self._holds: dict[Owner, _RWHold] = {}
+        #: Waiting calls, each with its ``ttl``.
         self._queue = WaitQueue()
         #: The owners in the queue, and the mode that each waits for.
         self._waiting: dict[Owner, _RWMode] = {}
+        #: Calls of ``lost``.
+        self._watchers = WaitQueue()
+        self._expiries: Expiries | None = None
         self._grants = 0
 
     def __repr__(self) -> str:
@@ -775,13 +851,15 @@ class RWLock(ShippedPrimitive):
 
     @method
     @takes
-    def acquire_read(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+    def acquire_read(
+        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, ttl: float | None = None
+    ) -> bool:
         """Acquire the lock to read, together with other readers. Return True, or False after ``timeout`` seconds.
 
-        ``inspect()`` shows the caller by its ``name``.
+        ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
         """
         current().name_caller(name)
-        return self._acquire(_RWMode.READ, lock_timeout_s(blocking, timeout))
+        return self._acquire(_RWMode.READ, lock_timeout_s(blocking, timeout), time_limit_s(ttl, "ttl"))
 
     @method
     @gives_back
@@ -791,13 +869,15 @@ class RWLock(ShippedPrimitive):
 
     @method
     @takes
-    def acquire_write(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+    def acquire_write(
+        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, ttl: float | None = None
+    ) -> bool:
         """Acquire the lock exclusively, for writing. Return True, or False after ``timeout`` seconds.
 
-        ``inspect()`` shows the caller by its ``name``.
+        ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
         """
         current().name_caller(name)
-        return self._acquire(_RWMode.WRITE, lock_timeout_s(blocking, timeout))
+        return self._acquire(_RWMode.WRITE, lock_timeout_s(blocking, timeout), time_limit_s(ttl, "ttl"))
 
     @method
     @gives_back
@@ -807,15 +887,35 @@ class RWLock(ShippedPrimitive):
 
     @method
     @in_caller
-    def read(self, timeout: float | None = None, *, name: str | None = None) -> Block[bool]:
+    def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
         """Use as ``with rw.read():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
         raise OnlyByHandle
 
     @method
     @in_caller
-    def write(self, timeout: float | None = None, *, name: str | None = None) -> Block[bool]:
+    def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
         """Use as ``with rw.write():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
         raise OnlyByHandle
+
+    @method
+    @awaits_loss
+    def lost(self) -> bool:
+        """Wait until the grant of the calling thread or task ends, and return whether it was taken away.
+
+        The results and errors are those of ``Lock.lost``.
+        """
+        owner = current().owner
+        if owner in self._holds:
+            return cast("bool", self._watchers.park(self))
+        if not self._expired_of(owner):
+            raise RuntimeError("cannot await the loss of a lock that the calling thread or task does not hold")
+        return True
+
+    @method
+    @readonly
+    def inspect(self) -> Inspection:
+        """Return who holds the lock, since when, and who waits."""
+        return inspect(self, self._watchers)
 
     # The hooks of ``Primitive``.
 
@@ -829,7 +929,7 @@ class RWLock(ShippedPrimitive):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return True
+        return waiter.queue is self._queue
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -839,8 +939,9 @@ class RWLock(ShippedPrimitive):
 
     @override
     def _gone(self, waiter: Waiter) -> None:
-        self._waiting.pop(waiter.owner, None)
-        self._admit()
+        if waiter.queue is self._queue:
+            self._waiting.pop(waiter.owner, None)
+            self._admit()
 
     @override
     def _give_back(self, grant: Any) -> None:
@@ -848,27 +949,46 @@ class RWLock(ShippedPrimitive):
         if hold is not None and hold.number == grant.number:
             self._drop(grant.owner)
             self._admit()
+        elif self._expiries is not None:
+            self._expiries.forget(grant.number)
+
+    @override
+    def _losing(self, scope: Scope) -> None:
+        self._tell_watchers(lambda owner: owner.scope == scope, taken=True)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
         for owner in [owner for owner in self._holds if owner.scope == scope]:
-            current().effects.released(self._holds.pop(owner).since_ns)
+            self._end_hold(owner, taken=True)
         self._admit()
 
-    def _acquire(self, mode: _RWMode, timeout_s: float | None) -> bool:
+    def _expire(self, owner: Owner, number: int) -> int:
+        """Take the lock from an owner whose ``ttl`` is over."""
+        self._drop(owner, taken=True)
+        self._admit()
+        return 1
+
+    def _expired_of(self, owner: Owner) -> int:
+        """Return the number of the owner's newest grant that has expired and was not released, or 0."""
+        late = () if self._expiries is None else self._expiries.late(owner, ())
+        return next((claim.number for claim in late if claim.owner == owner), 0)
+
+    def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         call = current()
         self._check_asks_once(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
-            return self._grant(call, mode)
+            return self._grant(call, mode, ttl_s)
         if timeout_s == 0:
             return False
-        parked = self._queue.park(self, timeout_s=timeout_s, note=mode)
+        parked = self._queue.park(self, timeout_s=timeout_s, note=ttl_s)
         self._waiting[call.owner] = mode
         return cast("bool", parked)
 
     def _release(self, mode: _RWMode) -> None:
         owner = current().owner
         hold = self._holds.get(owner)
+        if hold is None and self._expiries is not None and self._expiries.forget(self._expired_of(owner)):
+            raise RuntimeError(LATE_RELEASE)
         if hold is None or hold.mode is not mode:
             raise RuntimeError(f"cannot release a {mode.value} lock that the caller does not hold")
         self._drop(owner)
@@ -896,23 +1016,38 @@ class RWLock(ShippedPrimitive):
         return hold is None or hold.mode is _RWMode.READ
 
     def _admit(self) -> None:
-        while (waiter := self._queue.turn()) is not None and self._admits(waiter.note):
+        while (waiter := self._queue.turn()) is not None and self._admits(self._waiting[waiter.owner]):
             self._queue.remove(waiter)
-            self._waiting.pop(waiter.owner, None)
-            self._queue.wake(waiter, self._grant(waiter, waiter.note))
+            self._queue.wake(waiter, self._grant(waiter, self._waiting.pop(waiter.owner), waiter.note))
 
-    def _grant(self, call: CallContext | Waiter, mode: _RWMode) -> bool:
+    def _grant(self, call: CallContext | Waiter, mode: _RWMode, ttl_s: float | None) -> bool:
         effects = current().effects
         effects.changing()
         self._grants += 1
         self._holds[call.owner] = _RWHold(mode, effects.time_ns, self._grants)
+        if ttl_s is not None:
+            self._expiries = self._expiries or Expiries(self)
+            self._expiries.start(call.owner, self._grants, ttl_s)
         effects.holds(call.owner.scope, self)
         effects.granted(call.session, call.seq, self, _RWGrant(call.owner, self._grants))
         return True
 
-    def _drop(self, owner: Owner) -> None:
+    def _end_hold(self, owner: Owner, *, taken: bool) -> None:
+        hold = self._holds.pop(owner)
+        current().effects.released(hold.since_ns)
+        if self._expiries is not None:
+            self._expiries.stop(hold.number)
+        if self._watchers:
+            self._tell_watchers(lambda each: each == owner, taken=taken)
+
+    def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
+        for watcher in [each for each in self._watchers if is_over(each.owner) and current().effects.waits(each)]:
+            self._watchers.remove(watcher)
+            self._watchers.wake(watcher, taken)
+
+    def _drop(self, owner: Owner, *, taken: bool = False) -> None:
         current().effects.changing()
-        current().effects.released(self._holds.pop(owner).since_ns)
+        self._end_hold(owner, taken=taken)
         scope = owner.scope
         if not any(other.scope == scope for other in self._holds):
             current().effects.holds_no_more(scope, self)

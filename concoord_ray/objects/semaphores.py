@@ -1,13 +1,14 @@
 """Semaphores with the methods of those in ``threading``, and the records of who holds their permits.
 
 Invariants: the first call in the queue waits for more permits than are free; the number of free permits changes only by
-a grant, a release, a cancelled grant, the end of a holder, and ``resize``.
+a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and ``resize``.
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
 process ends. A release is matched to the oldest grant of the releasing owner. If the owner has none, it is matched to
 the oldest grant of the owner's process or Ray task. Failing that, and if anyone may release, it is matched to the
-oldest grant of all. A release that matches no grant adds a permit.
+oldest grant of all. A release that matches no grant adds a permit. Wherever grants have a ``ttl``, the one that expires
+first is matched instead of the oldest. So a holder never loses a permit earlier than its own ``ttl`` says.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
@@ -17,26 +18,31 @@ since then no grant was outstanding, the release would have had no grant to matc
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
 from concoord_ray.objects.arguments import (
     at_least_one,
     semaphore_timeout_s,
+    time_limit_s,
     whole_number,
 )
 from concoord_ray.objects.bases import (
     Enterable,
     ShippedPrimitive,
 )
+from concoord_ray.objects.expiries import LATE_RELEASE, Claim, Expiries
 from concoord_ray.protocol.owners import Owner, Scope
+from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Held, Primitive, Waiter, current
+from concoord_ray.runtime.context import CallContext, Held, Waiter, current
+from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
+    awaits_loss,
     gives_back,
     in_caller,
     readonly,
@@ -72,7 +78,7 @@ _Key = tuple[Any, ...]
 class Holdings:
     """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
 
-    def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
+    def __init__(self, primitive: Semaphore, *, by_anyone: bool) -> None:
         """With ``by_anyone``, a process may release the grants of other processes."""
         self._primitive = primitive
         self._by_anyone = by_anyone
@@ -82,6 +88,7 @@ class Holdings:
         self._grants = 0
         #: The total amount that is outstanding.
         self.total = 0
+        self.expiries: Expiries | None = None
 
     def __iter__(self) -> Iterator[OutstandingGrant]:
         return iter(self._by_key.get((), {}).values())
@@ -90,7 +97,7 @@ class Holdings:
         """Return the number of outstanding grants, and a report on each grant, the oldest first."""
         return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
-    def add(self, call: CallContext | Waiter, amount: int) -> OutstandingGrant:
+    def add(self, call: CallContext | Waiter, amount: int, ttl_s: float | None) -> OutstandingGrant:
         """Record a grant to a call."""
         effects, owner = current().effects, call.owner
         self._grants += 1
@@ -99,8 +106,19 @@ class Holdings:
             self._by_key.setdefault(key, OrderedDict())[hold.number] = hold
         hold.peers = self._by_key[self._widest(owner)]
         self.total += amount
+        if ttl_s is not None:
+            self.expiries = self.expiries or Expiries(self._primitive)
+            self.expiries.start(owner, hold.number, ttl_s)
         effects.holds(owner.scope, self._primitive)
         return hold
+
+    def has_any(self, key: _Key) -> bool:
+        """Return whether a key selects any outstanding grant."""
+        return key in self._by_key
+
+    def claims(self, scope: Scope) -> Iterator[Claim]:
+        """Yield the outstanding grants of a scope."""
+        return (Claim(hold.owner, hold.number, hold.left) for hold in self._by_key.get((scope,), {}).values())
 
     def has(self, scope: Scope, amount: int) -> bool:
         """Return whether a scope holds at least this amount."""
@@ -114,7 +132,8 @@ class Holdings:
         """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant."""
         while amount > 0 and self._widest(owner) in self._by_key:
             grants = next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
-            hold = next(iter(grants.values()))
+            first_due = None if self.expiries is None else self.expiries.first_due(grants)
+            hold = next(iter(grants.values())) if first_due is None else grants[first_due]
             part = min(amount, hold.left)
             amount -= part
             hold.returns[owner] = hold.returns.get(owner, 0) + part
@@ -125,9 +144,11 @@ class Holdings:
         """Undo a grant, as if it had never been made, and return two amounts.
 
         The first amount is the part of the grant that was still held, or that calls had released. It excludes any part
-        that came back because the holder ended. Those releases are now matched to other grants, and the second amount
-        is the part of them that found no match.
+        that came back because the holder or its ``ttl`` ended. Those releases are now matched to other grants, and the
+        second amount is the part of them that found no match.
         """
+        if self.expiries is not None:
+            self.expiries.forget(hold.number)
         returns, hold.returns = hold.returns, {}
         was_settled = self._by_key.get(self._widest(hold.owner)) is not hold.peers
         back, new = hold.left, 0
@@ -144,6 +165,13 @@ class Holdings:
             self._reduce(hold, hold.left)
         return before - self.total
 
+    def expire(self, number: int) -> int:
+        """Take back the grant with this number, and return how much of it was outstanding."""
+        hold = self._by_key[()][number]
+        left = hold.left
+        self._reduce(hold, left)
+        return left
+
     def _widest(self, owner: Owner) -> _Key:
         """Return the key that selects all grants that a release by this owner can be matched to."""
         return () if self._by_anyone else (owner.scope,)
@@ -156,6 +184,8 @@ class Holdings:
         if hold.left > 0:
             return
         current().effects.released(hold.since_ns)
+        if self.expiries is not None:
+            self.expiries.stop(hold.number)
         for key in _keys(hold.owner):
             grants = self._by_key[key]
             del grants[hold.number]
@@ -167,6 +197,14 @@ class Holdings:
 
 def _keys(owner: Owner) -> tuple[_Key, ...]:
     return (owner.scope, owner.name), (owner.scope,), ()
+
+
+@stored("PermitRequest")
+class _PermitRequest(NamedTuple):
+    """The note of a call that waits for permits."""
+
+    n: int
+    ttl_s: float | None
 
 
 @stored("Semaphore")
@@ -188,8 +226,10 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._holders_only = holders_only
         #: The total number of permits of a bounded semaphore.
         self._bound: int | None = None
-        #: Waiting calls, each with the number of permits that it wants.
+        #: Calls of ``acquire``, each with its ``_PermitRequest``.
         self._queue = WaitQueue()
+        #: Calls of ``lost``, each with the key of the grants that it watches.
+        self._watchers = WaitQueue()
         self._holdings = Holdings(self, by_anyone=not holders_only)
 
     def __repr__(self) -> str:
@@ -198,7 +238,13 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @takes
     def acquire(
-        self, blocking: bool = True, timeout: float | None = None, n: int = 1, *, name: str | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | None = None,
+        n: int = 1,
+        *,
+        name: str | None = None,
+        ttl: float | None = None,
     ) -> bool:
         """Acquire ``n`` permits at once and return True.
 
@@ -206,27 +252,32 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
         While a call waits for many permits, later calls wait behind it. Raises ValueError if ``n`` exceeds the total of
         a BoundedSemaphore. ``inspect()`` shows the caller by its ``name``.
+
+        With ``ttl``, the caller loses the permits that many seconds after the grant, even if its process lives.
+        ``lost`` then returns True, and the caller's ``release`` raises RuntimeError instead of freeing other permits.
         """
         current().name_caller(name)
         if type(blocking) is int and blocking > 1:
             raise TypeError(f"acquire({blocking}) would take one permit: write acquire(n={blocking}) for {blocking}")
         timeout_s = semaphore_timeout_s(blocking, timeout)
-        n = at_least_one(n)
+        n, ttl_s = at_least_one(n), None if ttl is None else time_limit_s(ttl, "ttl")
         self._check_can_be_had(n)
         if self._queue.turn() is None and n <= self._value:
-            self._grant(current(), n)
+            self._grant(current(), n, ttl_s)
             return True
         if timeout_s == 0:
             return False
-        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=n)
+        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=_PermitRequest(n, ttl_s))
         return parked
 
     @method
     @in_caller
-    def holding(self, timeout: float | None = None, *, n: int = 1, name: str | None = None) -> Block[bool]:
+    def holding(
+        self, timeout: float | None = None, *, n: int = 1, name: str | None = None, ttl: float | None = None
+    ) -> Block[bool]:
         """Use as ``with semaphore.holding(...):``, or with ``async with``, to pass arguments to ``with semaphore``.
 
-        Raises CallTimeout after ``timeout`` seconds of waiting.
+        Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments are those of ``acquire``.
         """
         raise OnlyByHandle
 
@@ -236,17 +287,33 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Release ``n`` permits. Raises ValueError if ``n`` is below one.
 
         With ``holders_only``, raises RuntimeError, and releases nothing, if the caller's process or Ray task holds
-        fewer than ``n`` permits.
+        fewer than ``n`` permits. Raises RuntimeError too if the ``ttl`` of some of the permits is over; the rest of
+        them are released.
         """
-        n = at_least_one(n)
-        call = current()
-        if self._holders_only and not self._holdings.has(call.owner.scope, n):
-            raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
-        if self._bound is not None and self._value + n > self._bound:
-            raise ValueError("Semaphore released too many times")
-        call.effects.changing()
-        self._holdings.give_back(call.owner, n)
-        self._add(n)
+        n, call, expiries = at_least_one(n), current(), self._holdings.expiries
+        late = 0 if expiries is None else expiries.take_late(call.owner, self._holdings.claims(call.owner.scope), n)
+        if n > late:
+            self._release(call, n - late)
+        if late:
+            raise RuntimeError(LATE_RELEASE)
+
+    @method
+    @awaits_loss
+    def lost(self) -> bool:
+        """Wait until the caller loses a permit (True), or has released all its permits (False).
+
+        This watches the permits of the calling thread or task; if that has none, those of its process or Ray task. A
+        permit is lost by its ``ttl``, or by the end of its holder's session or Ray task. The result is also True if
+        this process cannot renew its lease, and at once if a ``ttl`` is over and the caller has not released since.
+        Raises RuntimeError if the caller holds no permit.
+        """
+        owner, holdings = current().owner, self._holdings
+        if holdings.expiries is not None and holdings.expiries.late(owner, holdings.claims(owner.scope)):
+            return True
+        key = next((key for key in _keys(owner) if key and holdings.has_any(key)), None)
+        if key is None:
+            raise RuntimeError("cannot await the loss of a permit: this process or Ray task holds none")
+        return cast("bool", self._watchers.park(self, note=key))
 
     @method
     def resize(self, value: int) -> None:
@@ -259,9 +326,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         current().effects.changing()
         if self._bound is not None:
             self._bound = value
-            for waiter in [waiter for waiter in self._queue if waiter.note > value]:
+            for waiter in [waiter for waiter in self._queue if waiter.note.n > value]:
                 self._queue.remove(waiter)
-                self._queue.wake(waiter, Raised(ValueError(_too_many(waiter.note, value))))
+                self._queue.wake(waiter, Raised(ValueError(_too_many(waiter.note.n, value))))
         self._value = value - self._holdings.total
         self._serve()
 
@@ -283,6 +350,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Return the semaphore's repr, with its count."""
         return repr(self)
 
+    @method
+    @readonly
+    def inspect(self) -> Inspection:
+        """Return who holds permits, how many and since when, and who waits."""
+        return inspect(self, self._watchers)
+
     # The hooks of ``Primitive``.
 
     @override
@@ -296,7 +369,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return True
+        return waiter.queue is self._queue
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -317,28 +390,55 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._add(permits if may_make else permits - made)
 
     @override
+    def _losing(self, scope: Scope) -> None:
+        self._tell_watchers(lambda key: key[0] == scope, taken=True)
+
+    @override
     def _release_scope(self, scope: Scope) -> None:
         """Free the scope's permits."""
         self._add(self._holdings.end(scope))
+
+    def _release(self, call: CallContext, n: int) -> None:
+        if self._holders_only and not self._holdings.has(call.owner.scope, n):
+            raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
+        if self._bound is not None and self._value + n > self._bound:
+            raise ValueError("Semaphore released too many times")
+        call.effects.changing()
+        self._holdings.give_back(call.owner, n)
+        self._add(n)
+
+    def _expire(self, owner: Owner, number: int) -> int:
+        """Free the permits of a grant whose ``ttl`` is over."""
+        self._tell_watchers(_keys(owner).__contains__, taken=True)
+        permits = self._holdings.expire(number)
+        self._add(permits)
+        return permits
+
+    def _tell_watchers(self, is_over: Callable[[_Key], bool], *, taken: bool) -> None:
+        for watcher in [each for each in self._watchers if is_over(each.note) and current().effects.waits(each)]:
+            self._watchers.remove(watcher)
+            self._watchers.wake(watcher, taken)
 
     def _check_can_be_had(self, n: int) -> None:
         if self._bound is not None and n > self._bound:
             raise ValueError(_too_many(n, self._bound))
 
-    def _grant(self, call: CallContext | Waiter, n: int) -> None:
+    def _grant(self, call: CallContext | Waiter, n: int, ttl_s: float | None) -> None:
         effects = current().effects
         effects.changing()
         self._value -= n
-        effects.granted(call.session, call.seq, self, self._holdings.add(call, n))
+        effects.granted(call.session, call.seq, self, self._holdings.add(call, n, ttl_s))
 
     def _add(self, permits: int) -> None:
         self._value += permits
+        if self._watchers:
+            self._tell_watchers(lambda key: not self._holdings.has_any(key), taken=False)
         self._serve()
 
     def _serve(self) -> None:
-        while self._value > 0 and (waiter := self._queue.turn()) is not None and waiter.note <= self._value:
+        while self._value > 0 and (waiter := self._queue.turn()) is not None and waiter.note.n <= self._value:
             self._queue.remove(waiter)
-            self._grant(waiter, waiter.note)
+            self._grant(waiter, *waiter.note)
             self._queue.wake(waiter, True)
 
 

@@ -77,6 +77,14 @@ def test_lock_holding_takes_a_name_and_a_timeout(ensemble: LocalEnsemble, cls: t
     assert holders(lock) == [None]
 
 
+@pytest.mark.parametrize(("cls", "block"), [(Lock, "holding"), (Semaphore, "holding"), (RWLock, "write")])
+def test_a_block_whose_ttl_is_over_raises_at_its_end(ensemble: LocalEnsemble, cls: type, block: str) -> None:
+    lock = ensemble.make(cls)
+    with pytest.raises(RuntimeError, match="too late"), getattr(lock, block)(ttl=1e-9):
+        assert lock.lost() is True
+    assert holders(lock) == []
+
+
 def test_multilock_holds_all_locks_during_the_with_block(ensemble: LocalEnsemble) -> None:
     one, two = ensemble.make(Lock), ensemble.make(RLock)
     both: MultiLock = pickle.loads(pickle.dumps(MultiLock([one, two])))

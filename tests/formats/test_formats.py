@@ -66,6 +66,7 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert holder.call(ids["lingering"], "locked") is True
     assert [result(reply) for reply in log.pass_time(6)] == [False]
     assert holder.call(ids["lingering"], "locked") is False
+    assert [holder.call(ids["timed"], method) for method in ("value", "lost")] == [2, True]
     assert [each.item for each in holder.call(ids["tasks"], "dead_letters")] == ["dead"]
     *granted, delivery, _ = (result(reply) for reply in holder.send(CloseSession()))
     assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)

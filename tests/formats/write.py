@@ -82,12 +82,16 @@ def first_half() -> tuple[Client, dict[str, int]]:
     waiter.park(ids["Event"], "wait", 5)
     gone.call(_create(holder, "lingering", concoord.Lock), "acquire", linger=5)
     gone.send(CloseSession())
+    ids["timed"] = _create(holder, "timed", concoord.Semaphore, 2)
+    for ttl in (0.5, 5):
+        holder.call(ids["timed"], "acquire", ttl=ttl)
+    log.pass_time(0.5)
     holder.call(ids["Map"], "set", "a", app.Key(1))  # Replaced below, so that the map does not need this class.
     holder.call(ids["Counter"], "increment", 41)
     holder.call(ids["Map"], "set", "a", [1, (2.5, None)], 3600)
     holder.call(ids["jobs"], "add", app.Key(1), app.State.DONE)
     for name in ("Map", "AtomicLong", "AtomicReference"):
-        holder.call(ids[name], "version")
+        holder.call(ids[name], "version", reader="a watch")
     holder.call(ids["jobs"], "acquire")
     waiter.park(ids["jobs"], "wait")
     return holder, ids

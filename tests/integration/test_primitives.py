@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import queue
 
@@ -119,6 +120,37 @@ def test_a_dict_entry_expires_without_further_writes() -> None:
     assert owners.put_if_absent("a", 1, ttl=0.5) is None
     until(lambda: owners.get("a") is None)
     assert owners.items() == [("b", 2)]
+
+
+def test_a_waiting_watcher_gets_every_change_of_a_burst() -> None:
+    async def follow(changes: concoord.Watch[int, int]) -> list[int]:
+        return [(await anext(changes)).key for _ in range(5000)]
+
+    async def burst() -> list[int]:
+        table = await concoord.Map.aio()
+        reader = asyncio.create_task(follow(await table.watch.aio()))
+        await asyncio.gather(*(table.set.aio(n, n) for n in range(5000)))
+        return await reader
+
+    assert asyncio.run(asyncio.wait_for(burst(), WAIT_S)) == list(range(5000))
+
+
+def test_a_hung_task_loses_its_permit_and_a_paused_limiter_resumes() -> None:
+    @ray.remote
+    def hang(permits: concoord.Semaphore, limiter: concoord.RateLimiter) -> None:
+        with permits.holding(ttl=0.5):
+            limiter.acquire()
+            assert permits.lost()
+
+    permits, limiter = concoord.Semaphore.remote(), concoord.RateLimiter.remote(rate=1)
+    limiter.set_rate(0)
+    hung = hang.remote(permits, limiter)
+    until(lambda: limiter.inspect().waiting)
+    assert permits.acquire(timeout=WAIT_S)
+    limiter.set_rate(1)
+    with pytest.raises(RuntimeError, match="too late"):
+        ray.get(hung, timeout=WAIT_S)
+    assert permits.value() == 0
 
 
 def test_compare_and_set_succeeds_for_one_caller() -> None:

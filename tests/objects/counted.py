@@ -41,8 +41,8 @@ class CountedSemaphore(DSemaphore):
                 self._granted[hold.number] -= hold.left
         super()._release_scope(scope)
 
-    def _grant(self, call: Any, n: int) -> None:
-        super()._grant(call, n)
+    def _grant(self, call: Any, n: int, ttl_s: float | None) -> None:
+        super()._grant(call, n, ttl_s)
         self._expected -= n
         self._granted[next(reversed(list(self._holdings))).number] = n
 

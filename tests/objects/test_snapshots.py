@@ -57,13 +57,17 @@ def _timeout(rng: random.Random) -> dict[str, Any]:
     return {} if rng.random() < 0.5 else {"timeout": rng.choice((0.1, 0.1, 0.7, 2.0))}
 
 
+def _limits(rng: random.Random) -> dict[str, Any]:
+    return {**_timeout(rng), "ttl": rng.choice((None, None, 0.2, 1.0))}
+
+
 def _number(name: str, upto: int) -> Draw:
     return lambda rng: {name: rng.randint(1, upto)}
 
 
 def _claim(rng: random.Random) -> dict[str, Any]:
     lingering = {"linger": rng.choice((0.1, 1.0)), "name": rng.choice(("one", "another", None))}
-    return {**_timeout(rng), **(lingering if rng.random() < 0.5 else {})}
+    return {**_limits(rng), **(lingering if rng.random() < 0.5 else {})}
 
 
 def _mutex(object_id: int) -> tuple[Use, ...]:
@@ -84,7 +88,8 @@ def _others(rng: random.Random) -> dict[str, Any]:
 
 def _semaphore(object_id: int) -> tuple[Use, ...]:
     return (
-        Use(object_id, "acquire", _timeout, 7),
+        Use(object_id, "acquire", _limits, 7),
+        Use(object_id, "lost"),
         Use(object_id, "acquire", _number("n", 2), 2),
         Use(object_id, "release", often=3),
         Use(object_id, "release", _number("n", 2)),
@@ -139,7 +144,7 @@ FAMILIES = {
     "bounded": Family(((objects.BoundedSemaphore, 2),), _semaphore(1)),
     "conditions that share a lock": Family(
         ((objects.RLock,), (objects.Condition, Handle(1)), (objects.Condition, Handle(1))),
-        (*_condition(2), *_condition(3), Use(1, "acquire"), Use(1, "release", often=3), Use(1, "lost")),
+        (*_condition(2), *_condition(3), Use(1, "acquire", _limits, 2), Use(1, "release", often=3), Use(1, "lost")),
     ),
     "barrier": Family(
         ((objects.Barrier, 3),),
@@ -149,8 +154,9 @@ FAMILIES = {
     "rwlock": Family(
         ((objects.RWLock,),),
         (
-            Use(1, "acquire_read", _timeout, 4),
-            Use(1, "acquire_write", _timeout, 2),
+            Use(1, "acquire_read", _limits, 4),
+            Use(1, "acquire_write", _limits, 2),
+            Use(1, "lost"),
             Use(1, "release_read", often=4),
             Use(1, "release_write", often=2),
             Use(1, "inspect"),
@@ -300,9 +306,9 @@ def test_restored_sessions_refer_to_the_restored_primitives() -> None:
     for slot, batch in enumerate(log.batches):
         outcome(executor, slot, batch)
         another = restored(executor)
-        mutex = next((instance for _, instance in another.objects.instances()), None)
+        mutex: Any = next((instance for _, instance in another.objects.instances()), None)
         for session in another.state.sessions.values():
-            assert all(list(holding) == [mutex] for holding in session.holdings.values())
+            assert all(set(holding) <= {mutex, mutex._expiries} for holding in session.holdings.values())
             held += len(session.holdings)
             for answer in session.answers.values():
                 for grant in answer.grants:

@@ -23,6 +23,7 @@ from concoord_ray.runtime.methods import method_flags
                 "acquire": MethodFlag.PARKS | MethodFlag.TAKES,
                 "release": MethodFlag.GIVES_BACK,
                 "holding": MethodFlag.IN_CALLER,
+                "lost": MethodFlag.PARKS | MethodFlag.AWAITS_LOSS,
                 "resize": MethodFlag.PLAIN,
                 "value": MethodFlag.READONLY,
                 "locked": MethodFlag.READONLY,

@@ -652,7 +652,7 @@ def _lock(lock: Any) -> str:
 
 def _rwlock(lock: Any) -> str:
     first = lock._queue.first()
-    return "a call waits that could hold it" if first is not None and lock._admits(first.note) else ""
+    return "a call waits that could hold it" if first is not None and lock._admits(lock._waiting[first.owner]) else ""
 
 
 def _latch(latch: Any) -> str:
@@ -661,7 +661,7 @@ def _latch(latch: Any) -> str:
 
 def _semaphore(semaphore: Any) -> str:
     first = semaphore._queue.first()
-    if first is not None and first.note <= semaphore._value:
+    if first is not None and first.note.n <= semaphore._value:
         return "enough permits are free, and a call waits"
     return _holdings(semaphore._holdings)
 

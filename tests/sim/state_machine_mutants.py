@@ -244,8 +244,8 @@ def _sets_silently(self: DEvent) -> None:
 
 
 def _grants_without_counting(original: Any) -> Any:
-    def grant(self: DSemaphore, call: Any) -> None:
-        original(self, call)
+    def grant(self: DSemaphore, *request: Any) -> None:
+        original(self, *request)
         self._value += 1
 
     return grant

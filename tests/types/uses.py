@@ -52,6 +52,10 @@ def locks() -> None:
     assert_type(ray.get(lock.acquire.remote(timeout=1)), bool)
     assert_type(concoord.RateLimiter.remote(rate=20).acquire(n=1), bool)
 
+    concoord.RateLimiter.remote(rate=20).set_rate(0, burst=2)
+    with lock.holding(ttl=5), concoord.Semaphore.remote().holding(ttl=5):
+        assert_type(concoord.Semaphore.remote().lost(), bool)
+
     lock.aquire()  # type: ignore[operator]
     lock.aquire.remote()  # type: ignore[attr-defined]
     lock.acquire.remote(nonsense=1)  # type: ignore[call-overload]

@@ -1,0 +1,200 @@
+"""A grant with a ``ttl`` ends after that time, its holder is told, and its late release frees nothing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
+from tests.machine.log import Handle
+from tests.objects.calls import RestoredStory, Story
+
+EXCLUSIVE = pytest.mark.parametrize(
+    ("cls", "acquire", "release"),
+    [
+        *((cls, "acquire", "release") for cls in (Lock, RLock, Semaphore, BoundedSemaphore)),
+        (RWLock, "acquire_write", "release_write"),
+    ],
+)
+
+
+def holders(story: Story) -> list[str]:
+    return [each.owner for each in story.read("inspect").holders]
+
+
+def is_clean(story: Story) -> bool:
+    """Return whether no alarm is set, and no session holds anything."""
+    sessions = story.log.machines[1].state.sessions.values()
+    return story.log.applied.next_deadline_ns is None and not any(each.holdings for each in sessions)
+
+
+@EXCLUSIVE
+@pytest.mark.parametrize("successor", ["another:next", "hung:next"])
+def test_a_hung_holder_loses_its_grant_and_cannot_release_its_successors(
+    cls: type, acquire: str, release: str, successor: str
+) -> None:
+    story = RestoredStory(cls)
+    story.does("hung", acquire, ttl=5)
+    assert story.does("hung", "lost") == story.does(successor, acquire, ttl=5) == story.waits_for(4.9) == {}
+    assert len(story.read("inspect").awaiting_loss) == 1
+    assert story.waits_for(0.1) == {"hung.lost": True, successor: True}
+    assert story.does("hung", "lost") == {"hung.lost": True}
+    assert "too late" in str(story.fails("hung", release))
+    story.waits_for(4.9)
+    assert holders(story) == ["next"], "the time counts from the grant"
+    story.does(successor, "lost")
+    assert story.does(successor, release) == {successor: None, f"{successor}.lost": False}
+    assert story.does("hung", "lost") == {"hung.lost": RuntimeError}
+    assert is_clean(story)
+
+
+@EXCLUSIVE
+@pytest.mark.parametrize("how", ["cancel", "end"])
+@pytest.mark.parametrize("after_s", [1, 5])
+def test_a_ttl_leaves_nothing_after_a_cancel_or_the_end_of_its_holder(
+    cls: type, acquire: str, release: str, how: str, after_s: int
+) -> None:
+    story = RestoredStory(cls)
+    story.does("a", acquire, ttl=5)
+    story.waits_for(after_s)
+    getattr(story, how)("a")
+    assert is_clean(story)
+    assert [story.call(who, acquire, blocking=False) for who in "bc"] == [True, False]
+
+
+@EXCLUSIVE
+def test_a_holder_may_leave_an_expired_grant_unreleased_and_acquire_again(
+    cls: type, acquire: str, release: str
+) -> None:
+    story = Story(cls)
+    story.call("a", acquire, ttl=1)
+    story.passes(1)
+    story.call("a", acquire)
+    assert story.does("a", "lost") == {}
+    assert story.does("a", release) == {"a": None, "a.lost": False}
+
+
+@EXCLUSIVE
+def test_lost_tells_of_the_end_of_a_ray_task(cls: type, acquire: str, release: str) -> None:
+    story = Story(cls)
+    story.does("w:1@task", acquire)
+    story.does("w:1@task", "lost")
+    assert story.end("w", task="task") == {"w:1@task.lost": True}
+
+
+@EXCLUSIVE
+@pytest.mark.parametrize(
+    ("ttl", "error"), [(0, ValueError), (-1, ValueError), (float("nan"), ValueError), ("1", TypeError)]
+)
+def test_a_bad_ttl_is_refused(cls: type, acquire: str, release: str, ttl: Any, error: type) -> None:
+    story = Story(cls)
+    assert (story.does("a", acquire, ttl=ttl), holders(story)) == ({"a": error}, [])
+
+
+@pytest.mark.parametrize("cls", [Lock, Semaphore])
+def test_a_late_release_by_another_thread_of_the_holder_frees_nothing(cls: type) -> None:
+    story = Story(cls)
+    story.does("a:1", "acquire", ttl=1)
+    story.does("b", "acquire")
+    story.waits_for(1)
+    assert (story.does("a:2", "release"), holders(story)) == ({"a:2": RuntimeError}, ["main"])
+
+
+def test_a_token_names_an_expired_grant_in_any_process() -> None:
+    story = RestoredStory(RLock)
+    token = story.call("a", "acquire_fenced", ttl=2)
+    story.call("a", "acquire", ttl=1)
+    story.passes(1.5)
+    assert story.read("locked") is True
+    story.passes(0.5)
+    assert story.call("b", "lost", token) is True
+    assert ["too late" in str(story.fails("b", "release", token)) for _ in range(3)] == [True, True, False]
+    assert is_clean(story)
+
+
+def test_a_ttl_does_not_reach_the_grant_after_a_forced_release() -> None:
+    story = Story(Lock)
+    story.call("a", "acquire", ttl=1)
+    story.call("b", "force_release")
+    assert is_clean(story)
+
+
+def test_a_lock_lingers_no_longer_than_its_ttl() -> None:
+    story = RestoredStory(Lock)
+    story.call("a", "acquire", ttl=1, linger=60)
+    story.end("a")
+    story.passes(1)
+    assert (story.read("locked"), is_clean(story)) == (False, True)
+    assert story.log.machines[1].objects.instances()[0][1]._expiries._expired == {}
+
+
+def test_all_locks_of_a_multilock_expire() -> None:
+    story = RestoredStory(Lock)
+    others = [Handle(story.session("a").create(Lock))]
+    story.call("a", "acquire_all", others, ttl=1)
+    story.does("b", "acquire_all", others, fenced=False)
+    assert story.waits_for(1) == {"b": True}
+    assert "2 of 2 locks" in str(story.fails("a", "release_all", others))
+
+
+def test_the_ttl_starts_again_after_a_conditions_wait() -> None:
+    story = RestoredStory(Lock)
+    condition = story.session("a").create(Condition, Handle(story.object_id))
+    token = story.call("a", "acquire_fenced", ttl=2)
+    story.does("a", "wait", 10, of=condition)
+    assert story.waits_for(10) == {"a": False}
+    story.does("a", "lost", token)
+    assert [story.waits_for(1), story.waits_for(1)] == [{}, {"a.lost": True}]
+    assert "too late" in str(story.fails("a", "release", token))
+
+
+@pytest.mark.parametrize("inner_s", [1, 5])
+def test_the_ttl_of_an_inner_block_leaves_the_outer_permit_alone(inner_s: int) -> None:
+    story = Story(Semaphore, 3)
+    story.call("a", "acquire")
+    story.call("a", "acquire", n=2, ttl=5)
+    story.passes(inner_s)
+    assert story.does("a", "release", 2) == {"a": None if inner_s < 5 else RuntimeError}
+    story.passes(60)
+    assert story.read("value") == 2
+    story.call("a", "release")
+    assert is_clean(story)
+
+
+def test_a_release_that_is_partly_late_frees_the_other_permits() -> None:
+    story = Story(Semaphore, 3)
+    story.call("a", "acquire", ttl=1)
+    story.call("a", "acquire", n=2)
+    story.passes(1)
+    assert (story.does("a", "release", 3), story.read("value")) == ({"a": RuntimeError}, 3)
+
+
+def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiries, "_MOST_EXPIRED", 2)
+    story = Story(Lock)
+    tokens = []
+    for _ in range(3):
+        tokens.append(story.call("a", "acquire_fenced", ttl=1))
+        story.passes(1)
+    assert [story.does("a", "lost", token)["a.lost"] for token in tokens] == [RuntimeError, True, True]
+
+
+@settings(max_examples=40)
+@given(st.lists(st.tuples(st.sampled_from(["a:1", "a:2", "b:1"]), st.integers(1, 2), st.integers(0, 3)), max_size=25))
+def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: list[tuple[str, int, int]]) -> None:
+    story = Story(Semaphore, 3)
+    #: The permits that each thread believes to have, and the step at which they expire.
+    believed: dict[str, tuple[int, int]] = {}
+    for now, (who, n, ttl) in enumerate(steps):
+        free = 3 - sum(permits for permits, until in believed.values() if until > now)
+        assert story.read("value") == free
+        if who in believed:
+            permits, until = believed.pop(who)
+            assert story.does(who, "release", permits) == {who: None if until > now else RuntimeError}
+        else:
+            assert story.does(who, "acquire", False, n=n, ttl=ttl or None) == {who: n <= free}
+            believed |= {who: (n, now + (ttl or len(steps)))} if n <= free else {}
+        story.passes(1)
