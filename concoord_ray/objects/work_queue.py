@@ -29,7 +29,7 @@ from concoord_ray.protocol.deliveries import DeadLetter, Delivery
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
-from concoord_ray.runtime.methods import Block, OnlyByHandle, blocking, gives_back, in_caller, readonly, takes
+from concoord_ray.runtime.methods import Block, OnlyByHandle, blocking, gives_back, in_caller, readonly, takes, undoable
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
@@ -150,7 +150,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._offer(values, duration_s(delay, "delay"), queue_timeout_s(block, timeout))
 
     @method
-    @blocking
+    @undoable
     def put_nowait(self, item: T, delay: float = 0) -> None:
         """Same as ``put(item, delay, block=False)``."""
         self._offer((item,), duration_s(delay, "delay"), 0.0)

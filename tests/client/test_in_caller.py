@@ -157,7 +157,7 @@ def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: Loc
 
 def test_processing_leaves_a_delivery_alone_that_is_over(ensemble: LocalEnsemble) -> None:
     jobs = ensemble.make(WorkQueue)
-    jobs.put("job")
+    jobs.put_nowait("job")
     with jobs.processing() as first:
         assert jobs.nack(first) is True
         second = jobs.receive()

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
 from concoord_ray.objects import WorkQueue
 from concoord_ray.protocol.commands import Cancel
@@ -195,6 +196,15 @@ def test_a_call_with_a_bad_argument_changes_nothing() -> None:
     ):
         assert story.does("c", *call) == {"c": error}
     assert story.read("inspect").primitive == "<DWorkQueue ready=0 delayed=0 in_flight=1 dead=0>"
+
+
+def test_put_nowait_with_a_key_puts_once(concoord_local: Any) -> None:
+    jobs = concoord.WorkQueue.remote()
+    for _ in range(2):
+        jobs.put_nowait.options(idempotency_key="order-17")("order", delay=60)
+    concoord_local.restart()
+    concoord_local.advance(60)
+    assert [each.item for each in jobs.receive_many(9, timeout=0)] == ["order"]
 
 
 class Stage:
