@@ -34,6 +34,7 @@ from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.commands import Call, Command
 from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.runtime.introspection import summary_of
+from concoord_ray.runtime.signatures import seconds_of
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +48,8 @@ class Taking(NamedTuple):
     giving_back: Callable[[Any], Command]
     #: Timeout of ``take``.
     timeout_s: float | None = None
+    #: The limit that the arguments of ``take`` set to its wait.
+    wait_s: float | None = None
     #: Set if the release depends on how the block ends. It makes the command from the result of ``take`` and the
     #: block's exception, if any. ``giving_back`` is then only for a block whose exit function could not run.
     finishing: Callable[[Any, BaseException | None], Command] | None = None
@@ -184,7 +187,8 @@ class ContextManager:
             block.is_watched = True
         else:
             block = _BlockState()
-        block.client, block.acquire = taking.client, PendingCall(taking.take, False, PARKS, taking.timeout_s)
+        block.client = taking.client
+        block.acquire = PendingCall(taking.take, False, PARKS, taking.timeout_s, taking.wait_s)
         if block.is_watched:
             taking.client.finalize(leave, partial(block.abandon, taking.client))
         return block
@@ -471,7 +475,7 @@ class _Processing(ForWith):
         def finish(delivery: Delivery[Any], error: BaseException | None) -> Any:
             return make("ack", (delivery.receipt,), {}) if error is None else nack(delivery, summary_of(error))
 
-        return Taking(client, make("receive", (timeout,), {}), nack, finishing=finish)
+        return Taking(client, make("receive", (timeout,), {}), nack, wait_s=seconds_of(timeout), finishing=finish)
 
 
 def _holding(handle: Any) -> ForWith:

@@ -13,7 +13,7 @@ import pytest
 from concoord_ray import MultiLock
 from concoord_ray.api.handle import Handle
 from concoord_ray.client.blocks import IN_CALLER
-from concoord_ray.errors import CallTimeout, ConcoordError
+from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle
 from tests.machine.log import calling
@@ -153,6 +153,14 @@ def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: Loc
         with pytest.raises(queue.Empty), jobs.processing(timeout):
             raise AssertionError("there is no item")
     assert holders(jobs) == []
+
+
+def test_the_timeout_of_processing_holds_without_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch, cancel_timeout_s=0.2, quorum_timeout_s=3600) as ensemble:
+        jobs = ensemble.make(WorkQueue)
+        ensemble.lead(leads=False)
+        with pytest.raises((CallTimeout, OutcomeUnknown)), jobs.processing(timeout=0.01):
+            raise AssertionError("there is no item")
 
 
 def test_processing_leaves_a_delivery_alone_that_is_over(ensemble: LocalEnsemble) -> None:
