@@ -24,11 +24,11 @@ LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint bench sim docs examples versions constraints clean
+.PHONY: help setup demo client server test test-all lint bench sim docs dist examples versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | test-all | lint | bench | sim | docs | examples | versions | constraints | clean"
+	@echo "make setup | test-all | lint | bench | sim | docs | dist | examples | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -48,10 +48,17 @@ test-all: $(DEV)
 examples:
 	$(PYTHON) -m venv $(VENV)/examples
 	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[examples]' pytest-timeout
-	$(LOOPBACK) $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
+	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
 docs: $(DEV)
 	$(BIN)/mkdocs build --strict
+
+# The wheel is built from the sdist, which shows that the sdist is complete.
+dist:
+	$(PYTHON) -m venv $(VENV)/dist
+	$(VENV)/dist/bin/python -m pip install --quiet --disable-pip-version-check build twine
+	$(subst constraints.txt,$(CURDIR)/constraints.txt,$(PINNED)) $(VENV)/dist/bin/python -m build
+	$(VENV)/dist/bin/twine check --strict dist/*.tar.gz dist/*-py3-none-any.whl
 
 lint: $(DEV)
 	$(BIN)/ruff check .

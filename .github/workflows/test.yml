@@ -1,0 +1,40 @@
+# The linters and the quick tests. .ci/run has the whole suite, which needs root and takes an hour.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  RAY_USAGE_STATS_ENABLED: "0"
+
+jobs:
+  make:
+    name: make ${{ matrix.target }}, Python ${{ matrix.python }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { target: lint, python: "3.11" }
+          - { target: test, python: "3.10" }
+          - { target: test, python: "3.13" }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make ${{ matrix.target }}
