@@ -51,6 +51,7 @@ nav:
       - deploy/README.md
       - deploy/kuberay/README.md
       - docs/monitoring.md
+      - SECURITY.md
       - docs/failures.md
       - docs/speed.md
       - docs/limits.md

@@ -1,4 +1,7 @@
-"""Send each process's log messages to its console, and over the network to any receiver that asks for them.
+"""Send each process's log messages to its console, and over the network to a log daemon or a terminal.
+
+A log daemon has a port (``LogReceiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal has none: it fetches its
+member's lines through Ray (``ProcessLog.read``).
 
 A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
@@ -13,20 +16,24 @@ import asyncio
 import logging
 import os
 import queue
+import secrets
 import select
 import socket
+import ssl
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from logging.handlers import SocketHandler
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import Address
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
+from concoord_ray.net.frames import NO_TLS, TLS_HELLO
+from concoord_ray.net.handshake import Address, from_environment
 from concoord_ray.net.sockets import bind, notice_death
 
 logger = logging.getLogger(__name__)
@@ -40,8 +47,8 @@ _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _MAX_LINE_BYTES = 64 << 10
 _MAX_TEXT = 8 << 10
 _QUEUE_LINES = 4000
-#: A new receiver first gets up to this many of the most recent lines.
-_RECENT_LINES = 500
+#: The number of recent lines that a process keeps, for a new receiver and for a terminal's next ``read``.
+_RECENT_LINES = 2000
 
 #: Time until the connection to a peer that reads nothing is closed. It is long because the peer may be a paused
 #: terminal.
@@ -54,6 +61,7 @@ _GIVE_UP_S = 30.0
 
 _MAX_SENDERS = 1000
 _REPORT_JUNK_EVERY_S = 10.0
+_SAME_TLS = "Set RAY_USE_TLS alike on both sides, with certificates of one CA."
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -67,6 +75,28 @@ class Line(msgspec.Struct, frozen=True):
 
 
 _decode = msgspec.json.Decoder(Line).decode
+
+
+class LogPosition(NamedTuple):
+    """How far a reader has got in the log of a process."""
+
+    #: A random number of that process, since a restarted member counts its lines anew.
+    process: int = 0
+    lines: int = 0
+
+
+class LogExcerpt(NamedTuple):
+    """The result of ``ProcessLog.read``."""
+
+    lines: list[bytes]
+    #: The number of earlier lines that the process has dropped before they were read.
+    missed: int
+    end: LogPosition
+
+    def records(self) -> list[logging.LogRecord]:
+        """Return the lines as records that are safe to print, after a warning if lines were missed."""
+        gap = [_own_record(f"{self.missed} log lines came too fast, and were dropped")] if self.missed else []
+        return gap + [_record(_decode(line)) for line in self.lines]
 
 
 def level_of(name: str) -> int:
@@ -97,17 +127,30 @@ class _Encoder:
 
 
 class _Recent(logging.Handler):
-    """Keeps the last lines of this process, for new receivers."""
+    """Keeps the last lines of this process, with their levels."""
 
     def __init__(self, encoder: _Encoder) -> None:
         super().__init__()
         self._encoder = encoder
-        self.lines: deque[bytes] = deque(maxlen=_RECENT_LINES)
+        self._lines: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_LINES)
+        self._process = secrets.randbits(62) + 1
+        self._count = 0
+
+    def read(self, after: LogPosition, level: int) -> LogExcerpt:
+        self.acquire()
+        try:
+            kept, count = list(self._lines), self._count
+        finally:
+            self.release()
+        unread = count - after.lines if after.process == self._process else len(kept)
+        lines = [line for its_level, line in kept[max(0, len(kept) - unread) :] if its_level >= level]
+        return LogExcerpt(lines, max(0, unread - len(kept)), LogPosition(self._process, count))
 
     @override
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            self.lines.append(self._encoder.encode(record))
+            self._lines.append((record.levelno, self._encoder.encode(record)))
+            self._count += 1
         except Exception:  # The arguments do not fit the format.
             self.handleError(record)
 
@@ -124,6 +167,9 @@ class NetworkHandler(SocketHandler):
         self._where = where
         self._encoder = encoder
         self._gives_up = gives_up
+        self._tls = from_environment()
+        #: Why the last attempt to connect has failed.
+        self._fault = ""
         self._pid = os.getpid()
         self._lines: queue.Queue[bytes] = queue.Queue()
         self._dropped = 0
@@ -138,7 +184,16 @@ class NetworkHandler(SocketHandler):
 
     @override
     def makeSocket(self, timeout: float = _PEER_TIMEOUT_S) -> socket.socket:
-        return super().makeSocket(timeout)
+        self._fault = ""
+        try:
+            plain = super().makeSocket(timeout)
+            self._fault = "TLS failed: "
+            connection = plain if self._tls is None else self._tls[1].wrap_socket(plain)
+        except OSError as error:
+            self._fault += str(error)
+            raise
+        self._fault = "the connection was closed"
+        return connection
 
     def send(self, s: Any) -> None:
         """Queue a line. Drop it if the queue is full, or in a forked child, which has no sending thread."""
@@ -182,7 +237,7 @@ class NetworkHandler(SocketHandler):
             if not self._is_failing or (self._gives_up and time.monotonic() - began_s > _GIVE_UP_S):
                 return not self._is_failing
             if not was_failing:
-                logger.warning("cannot send the log to %s; retrying", self._where)
+                logger.warning("cannot send the log to %s (%s); retrying", self._where, self._fault)
             time.sleep(self.retryStart)
         return False
 
@@ -236,10 +291,19 @@ class ProcessLog:
         if known is not None and known in logging.getLogger().handlers:
             known.setLevel(min(known.level, number))
             return
-        handler = NetworkHandler(address, self._encoder, tuple(self._recent.lines), gives_up=gives_up)
+        handler = NetworkHandler(
+            address, self._encoder, self._recent.read(LogPosition(), number).lines, gives_up=gives_up
+        )
         handler.setLevel(number)
         self._network[address] = handler
         logging.getLogger().addHandler(handler)
+
+    def read(self, after: LogPosition, level: str) -> LogExcerpt:
+        """Return the recent lines of at least ``level`` that follow ``after``. Such lines are kept from now on."""
+        number = level_of(level)
+        if number < _package.level:
+            _package.setLevel(number)
+        return self._recent.read(after, number)
 
 
 # Receiving.
@@ -250,11 +314,15 @@ class LogReceiver:
 
     A record is an ordinary ``logging.LogRecord`` with one more attribute, ``source``, which describes its process.
     While ``handle`` blocks nothing is read, and senders keep their lines.
+
+    With ``RAY_USE_TLS``, only senders with a certificate of the cluster's CA are heard. Without it, everybody is.
     """
 
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
         """Start to listen; port 0 is any free one. Raises ConfigurationError if that fails."""
         self._handle = handle
+        contexts = from_environment()
+        self.tls = contexts[0] if contexts else None
         self._socket = bind(host, port)
         #: The address on which it listens.
         self.address = Address(*self._socket.getsockname()[:2])
@@ -283,6 +351,7 @@ class LogReceiver:
         for sender in list(self._senders):
             sender.cut()
         await asyncio.sleep(0)  # Transports close in the loop's next iteration.
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
     def opened(self, sender: _Sender) -> None:
         """Add a connection. If there are too many, close the oldest that has not sent a valid log line yet."""
@@ -299,12 +368,16 @@ class LogReceiver:
         try:
             line = _decode(data)
         except (ValueError, RecursionError) as error:  # msgspec's errors and broken UTF-8 are ValueErrors.
-            self._junk += 1
-            if not self._is_junk_told:
-                self._tell_junk(f"{peer} sent {data[:80]!r}: {error}")
+            self.refuse(f"{peer} sent {data[:80]!r}: {error}")
             return False
         self._handle(_record(line))
         return True
+
+    def refuse(self, what: str) -> None:
+        """Count an input that is no log line, and report it unless another was reported a short while ago."""
+        self._junk += 1
+        if not self._is_junk_told:
+            self._tell_junk(what)
 
     def _tell_junk(self, last: str) -> None:
         """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""
@@ -325,6 +398,7 @@ class _Sender(asyncio.Protocol):
         self._buffer = b""
         #: Whether the rest of a line that is too long is being dropped.
         self._is_skipping = False
+        self._securing: asyncio.Task[None] | None = None
         self.is_known = False
 
     @override
@@ -334,7 +408,20 @@ class _Sender(asyncio.Protocol):
         notice_death(transport.get_extra_info("socket"), _PEER_TIMEOUT_S)
         host, port, *_ = transport.get_extra_info("peername") or ("somebody", 0)
         self._peer = str(Address(host, port))
+        if self._receiver.tls is not None:
+            transport.pause_reading()
+            self._securing = asyncio.get_running_loop().create_task(self._secure(self._receiver.tls))
         self._receiver.opened(self)
+
+    async def _secure(self, tls: ssl.SSLContext) -> None:
+        """Run the TLS handshake. A server with ``ssl=`` would do that too, but hide every failure."""
+        try:
+            self._secured = await asyncio.get_running_loop().start_tls(
+                self._transport, self, tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+            )
+        except OSError as error:
+            self._receiver.refuse(f"TLS with {self._peer} failed ({error!r}). {_SAME_TLS}")
+            self.cut()
 
     @override
     def connection_lost(self, _: Exception | None) -> None:
@@ -342,6 +429,11 @@ class _Sender(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
+        if not self.is_known and data.startswith(TLS_HELLO):
+            self._receiver.refuse(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
+            self._transport.write(NO_TLS)
+            self._transport.close()
+            return
         *lines, self._buffer = (self._buffer + data).split(b"\n")
         if lines and self._is_skipping:
             lines[0] = b""  # Reported already, when it became too long.
@@ -356,6 +448,9 @@ class _Sender(asyncio.Protocol):
 
     def cut(self) -> None:
         self._transport.abort()
+        self._receiver.closed(self)
+        if self._securing is not None:
+            self._securing.cancel()
 
 
 def _record(line: Line) -> logging.LogRecord:

@@ -46,6 +46,8 @@ setup_commands:
 
 head_start_ray_commands:
   - ray stop
+  # The files of the GCS have the ensemble's secret.
+  - mkdir -p ~/ray_gcs && chmod 700 ~/ray_gcs
   # - RocksDB keeps what Ray's GCS knows of actors and placement groups; with the default, memory, a restart of the head
   #   ends the ensemble. The directory belongs on a disk that outlives the machine.
   # - Version 2 of the autoscaler, Ray's default, does not recognise the head of a cluster of type `local`. It starts two

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import site
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
+from concoord_ray.classic.private_files import create_token
 from tests.pickling.releases import Load, loader
+from tests.support.certificates import make_certificates
 
 # An example's duration depends more on the machine's other work than on the code.
 settings.register_profile("untimed", deadline=None)
@@ -20,6 +26,19 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 #: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
 QUICK_SEEDS = 2
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Give the tests and all their processes a home directory of their own, since tokens are kept there."""
+    home = tempfile.TemporaryDirectory(prefix="concoord-home-")
+    config.add_cleanup(home.cleanup)
+    # These are only read: the user's packages, and the repositories that git trusts.
+    os.environ.setdefault("PYTHONUSERBASE", site.getuserbase())
+    os.environ.setdefault("GIT_CONFIG_GLOBAL", str(Path.home() / ".gitconfig"))
+    os.environ["HOME"] = home.name
+    for name in ("SUDO_USER", "CONCOORD_TOKEN"):
+        os.environ.pop(name, None)
+    create_token(Path(home.name, ".ray", "auth_token"))  # `ray start` creates none.
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -40,3 +59,15 @@ def load() -> Iterator[Load]:
     """Return a function that loads a release of a user's module."""
     with loader() as load:
         yield load
+
+
+@pytest.fixture(scope="session")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with a CA, and a certificate of it."""
+    return make_certificates(tmp_path_factory.mktemp("certificates"))
+
+
+@pytest.fixture(scope="session")
+def foreign_certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The same of another CA."""
+    return make_certificates(tmp_path_factory.mktemp("foreign"))

@@ -86,7 +86,10 @@ def _try(version: str) -> int:
         venv.create(home, with_pip=True)
     subprocess.run([python, *_PIP, str(ROOT), wanted], check=True, timeout=_TIMEOUT_S)
     # Isolated: the package that is installed is tried, not the tree.
-    return subprocess.run([python, "-I", __file__, _TRY_HERE], check=False, timeout=_TIMEOUT_S).returncode
+    variables = {**os.environ, "HOME": str(home)}  # Ray writes its token there.
+    return subprocess.run(
+        [python, "-I", __file__, _TRY_HERE], env=variables, check=False, timeout=_TIMEOUT_S
+    ).returncode
 
 
 def try_here() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import ipaddress
 import os
-import socket
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError
@@ -15,12 +14,6 @@ DEFAULT_PORT = 14000
 _DNS_PORT = 53
 #: The nameserver to ask for domains, as "host:port", instead of those of this machine.
 _NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
-
-
-def numeric(host: str, port: int) -> list[str]:
-    """Return the numeric addresses of a host. Raises OSError."""
-    found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    return [str(each[4][0]) for each in found]
 
 
 def resolve(part: str) -> list[Address]:
@@ -77,9 +70,3 @@ def _is_numeric(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach a numeric address."""
-    address: Any = ipaddress.ip_address(host.partition("%")[0])
-    return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)

@@ -6,11 +6,13 @@ import argparse
 import logging
 import sys
 from concurrent.futures import Future
+from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.disk.files import open_privately
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import DEFAULT_PORT, LogReceiver
 
@@ -23,8 +25,8 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
         "logdaemon",
         help="receive the logs of ensembles",
         description="Receive the logs of all members of ensembles that were started with --log-to HOST:PORT, or "
-        "log_to= in Python, and print them. Anybody who reaches the port can write to the log: open it only to a "
-        "network that you trust.",
+        "log_to= in Python, and print them. With RAY_USE_TLS, senders need a certificate of the cluster. Without "
+        "it, anybody who reaches the port can write to the log: open it only to a network that you trust.",
     )
     parser.add_argument(
         "-a",
@@ -83,9 +85,13 @@ class _Console(logging.StreamHandler[Any]):
 
 
 class _File(RotatingFileHandler):
-    """Reports a write error once, in one line, and tries again with the next record."""
+    """Writes private files. It reports a write error once, in one line, and tries again with the next record."""
 
     _fault = ""
+
+    @override
+    def _open(self) -> TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", errors="backslashreplace", opener=open_privately)
 
     @override
     def handleError(self, _: logging.LogRecord) -> None:
@@ -99,6 +105,6 @@ def _open_file(path: str, file_mb: int, files: int) -> logging.Handler:
     if file_mb < 1 or files < 1:
         raise ConfigurationError("--file-mb and --files: give numbers of at least 1.")
     try:
-        return _File(path, maxBytes=file_mb << 20, backupCount=files, encoding="utf-8", errors="backslashreplace")
+        return _File(path, maxBytes=file_mb << 20, backupCount=files)
     except OSError as error:
         raise ConfigurationError(f"--file {path}: {error.strerror or error}.") from error

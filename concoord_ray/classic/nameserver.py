@@ -140,9 +140,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--key", metavar="FILE", help="sign what -t 2 sends with the key in this file, as tsig-keygen writes it"
     )
-    parser.add_argument(
-        "--token", help="that of the ensemble. Others may see it in the list of processes: better set CONCOORD_TOKEN"
-    )
+    parser.add_argument("--token", help="that of the ensemble. Shells keep a history: better set CONCOORD_TOKEN")
     parser.add_argument(
         "-l", "--logger", metavar="HOST:PORT", default="", help="send the log to a 'concoord logdaemon', too"
     )

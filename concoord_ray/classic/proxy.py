@@ -62,7 +62,7 @@ class ProxySession:
         """Start a client for the ensemble of the ticket. Use ``connect``, which shares sessions."""
         self._ticket = ticket
         #: The addresses where the ensemble was found, with the token for each.
-        self.endpoints: dict[tuple[str, Token | None], None] = {}
+        self.endpoints: dict[tuple[str, Token], None] = {}
         self._lock = threading.Lock()
         self._client = self._open(ticket.directory)
 
@@ -84,7 +84,7 @@ class ProxySession:
         """End the session, which releases at once what this process holds."""
         self._client.close()
 
-    def found_at(self, where: str, token: Token | None, ticket: Ticket) -> None:
+    def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
         """Record that the ensemble was found at an address."""
         self.endpoints[where, token] = None
         self.client.learn(ticket.directory)
@@ -140,7 +140,7 @@ def connect(where: str, *, token: str | Token | None = None, timeout_s: float | 
 
     ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
     ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost after that time, Unauthorized for a wrong token, and
-    ConfigurationError for an invalid address.
+    ConfigurationError for an invalid address or wrong TLS settings.
     """
     token = known_token(token)
     return _connect(where, token, _until_s(timeout_s))[0]
@@ -150,7 +150,7 @@ def _until_s(timeout_s: float | None) -> float:
     return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
 
 
-def _connect(where: str, token: Token | None, until_s: float) -> tuple[ProxySession, Ticket]:
+def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
         from concoord_ray import ray_private  # noqa: PLC0415
@@ -210,7 +210,7 @@ class Proxy(ObjectManager, Reference):
     """A replicated object, for a process that knows an address of its ensemble. Thread-safe.
 
     A proxy that is passed as an argument reaches the method as the object itself. A proxy can be pickled, but its
-    security token is left out: the process that unpickles it connects by itself, using ``CONCOORD_TOKEN``.
+    security token is left out: the process that unpickles it uses ``CONCOORD_TOKEN``, or its user's token.
     """
 
     #: The name of its object in the ensemble; if empty, the object that the endpoint's ticket names.

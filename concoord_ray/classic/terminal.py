@@ -36,7 +36,7 @@ import tempfile
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -51,12 +51,14 @@ from concoord_ray.api.decorator import replicated
 from concoord_ray.api.ensemble import shutdown
 from concoord_ray.classic.addresses import DEFAULT_PORT
 from concoord_ray.classic.endpoints import Listing
+from concoord_ray.classic.private_files import create_token, private_directory
 from concoord_ray.classic.ticket import TOKEN_VARIABLE, Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.classic.user_classes import load_class
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.connecting import connect, find_cluster
 from concoord_ray.cluster.members import gather_status, resize
+from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config
@@ -69,7 +71,7 @@ from concoord_ray.errors import (
     QuorumLost,
 )
 from concoord_ray.logs import DEFAULT_PORT as LOG_PORT
-from concoord_ray.logs import LogReceiver
+from concoord_ray.logs import LogPosition
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, position_of
 from concoord_ray.protocol.commands import Lookup, ObjectInfo
@@ -85,12 +87,11 @@ _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _JOIN_TIMEOUT_S = 120.0
 _LEAVE_TIMEOUT_S = 15.0
-_LOOK_INTERVAL_S = 1.0
+#: The interval at which a terminal fetches its member's log, and looks for changes of the ensemble.
+_LOOK_INTERVAL_S = 0.5
 #: A signal this soon after another counts as the same one, since shells and wrappers repeat signals.
 _REPEATED_S = 1.0
 _RAY_PORT = 6379
-#: Part of Ray's error if its clusters require a token, and this machine has none.
-_GENERATE_TOKEN = "get-auth-token --generate"
 
 _LOOK_AGAIN_S = 0.05
 #: Prefixes of lock names. A terminal holds a "terminal" lock for its member, and the "turn" lock while it joins or
@@ -108,8 +109,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="run a replica of an object in this terminal",
         description="Run a replica of an object in this terminal, and show its log; Ctrl-C takes it out again. Without "
         "-b it founds an ensemble of one replica and one acceptor, with the name of the object, and starts Ray if no "
-        "cluster runs on this machine. The last terminal that leaves stops the ensemble. A member whose terminal is "
-        "killed lives on: the next terminal takes it over.",
+        "cluster of yours runs on this machine. The last terminal that leaves stops the ensemble. A member whose "
+        "terminal is killed lives on: the next terminal takes it over.",
     )
     replica.add_argument(
         "-o",
@@ -160,8 +161,8 @@ def _add_options(parser: argparse.ArgumentParser, first_port: int) -> None:
     parser.add_argument(
         "-t",
         "--token",
-        help="what proxies and other terminals have to know; without one only this machine is served. Shells keep a "
-        "history: better set CONCOORD_TOKEN",
+        help="what proxies and other terminals have to know; default: $CONCOORD_TOKEN, or else a random one in "
+        "~/.concoord/token. Shells keep a history: better use these",
     )
 
 
@@ -202,11 +203,16 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect(found.ray_address)
         ending.catch()  # Ray has set its own handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
-        with _membership(plan, role, may_add=found is not None) as terminal, _show_log(terminal, options) as send_log:
+        with _membership(plan, role, may_add=found is not None) as terminal:
+            log = _MemberLog(terminal, options)
+            try:
+                log.show()  # Before any call is served, so that -d shows them all.
+            except (ValueError, ray.exceptions.RayError) as error:
+                say(f"The log of {role} {terminal.index} is shown once it answers ({type(error).__name__}).")
             if cls is not None:
                 _create_object(cls, options.objectname)
             tickets.offer(plan.name, options.objectname if found is None else found.object_name)
-            with _watch(terminal, tickets, send_log, ending):
+            with _watch(terminal, tickets, log, ending):
                 say(f"{role} {terminal.index} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
                 reason = ending.wait()
     if reason:
@@ -374,34 +380,36 @@ class _Tickets:
         )
 
 
+class _MemberLog:
+    """The log of a terminal's member. Its lines come through Ray, so the terminal needs no port for them."""
+
+    def __init__(self, terminal: Terminal, options: argparse.Namespace) -> None:
+        self._terminal = terminal
+        self._level = "DEBUG" if options.debug else "INFO"
+        self._daemon: str = options.logger
+        self._position = LogPosition()
+        self._formatter = logging.Formatter(_LOG_FORMAT)
+
+    def show(self) -> None:
+        """Print the member's new lines, and repeat the request to send them to ``-l``, which a restart forgets.
+
+        Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
+        """
+        plan, position = self._terminal.plan, self._terminal.index
+        if position is None:
+            return
+        member = self._terminal.role, records.find_layout(plan).newest[position]
+        if self._daemon:
+            actors.send_log(plan, member, self._daemon, self._level)
+        excerpt = actors.read_log(plan, member, self._position, self._level)
+        self._position = excerpt.end
+        for record in excerpt.records():
+            say(self._formatter.format(record))
+
+
 @contextlib.contextmanager
-def _show_log(terminal: Terminal, options: argparse.Namespace) -> Iterator[Callable[[], None]]:
-    """Ask the member to send its log messages to this process, which prints them, and to the address of ``-l``.
-
-    This happens before any call is served. Yield a function that repeats the request, for use after the member
-    restarts.
-    """
-    formatter = logging.Formatter(_LOG_FORMAT)
-    here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
-    receiver = LogReceiver(here, 0, lambda record: say(formatter.format(record)))
-    receivers, level = [str(receiver.address), *filter(None, [options.logger])], "DEBUG" if options.debug else "INFO"
-
-    def send_log() -> None:
-        if terminal.index is not None:
-            index = records.find_layout(terminal.plan).newest[terminal.index]
-            actors.send_log(terminal.plan, (terminal.role, index), receivers, level)
-
-    with contextlib.closing(receiver):
-        try:
-            send_log()
-        except (ValueError, ray.exceptions.RayError) as error:
-            say(f"The log of {terminal.role} {terminal.index} is shown once it answers ({type(error).__name__}).")
-        yield send_log
-
-
-@contextlib.contextmanager
-def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], ending: _Ending) -> Iterator[None]:
-    """Keep this command's address in ``Endpoints``, and follow restarts of the member, recoveries and resizes."""
+def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: _Ending) -> Iterator[None]:
+    """Show the log, keep this command's address in ``Endpoints``, and follow restarts, recoveries and resizes."""
     name = terminal.plan.name
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     is_over = threading.Event()
@@ -414,7 +422,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, send_log: Callable[[], None], 
         elif terminal.index is not None:
             if terminal.index != shown:
                 say(f"{terminal.role} {shown} has left. This terminal goes on with {terminal.role} {terminal.index}.")
-            send_log()
+            log.show()
             tickets.renew()
 
     def keep_looking() -> None:
@@ -668,34 +676,66 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
 
 
 def connect_or_start(address: str) -> None:
-    """Connect to Ray. If no address is given and this machine has no cluster, start one that outlives the command."""
+    """Connect to Ray. If no address is given and this user has no cluster here, start one that outlives the command.
+
+    Another user's cluster is joined only by its address, since that user could run code in this process.
+    """
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
-        with (Path(tempfile.gettempdir()) / f"concoord-{os.getuid()}.lock").open("a") as lock:
+        with (_ray_directory() / "starting.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
-            try:
-                find_cluster(address)
-            except ConfigurationError:
+            if not _has_own_cluster():
                 print(
-                    "No Ray cluster runs on this machine: starting one, which goes on when this command ends. To stop "
-                    "it: ray stop",
+                    "No Ray cluster of yours runs on this machine: starting one, which goes on when this command ends. "
+                    "To stop it: ray stop",
                     flush=True,
                 )
                 address = start_ray()
     connect(address)
 
 
+def _has_own_cluster() -> bool:
+    try:
+        return find_cluster("auto") in own_clusters()
+    except ConfigurationError:
+        return False
+
+
 def start_ray() -> str:
-    """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError."""
+    """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError.
+
+    The cluster demands Ray's token unless ``RAY_AUTH_MODE`` says otherwise. Before 2.61, Ray's default is to let
+    everybody run code.
+    """
+    if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() == "token":
+        _provide_rays_token()
     port = _free_port(_RAY_PORT) or _free_port(0)
-    begin = ["start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"]
-    exit_code, output_text = _run_ray(*begin)
-    if exit_code and _GENERATE_TOKEN in output_text:  # Ray was never used on this machine.
-        _run_ray(*_GENERATE_TOKEN.split())
-        exit_code, output_text = _run_ray(*begin)
+    exit_code, output_text = _run_ray(
+        "start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"
+    )
     if exit_code:
         reason = output_text.splitlines()[-1] if output_text else f"'ray start' has ended with {exit_code}"
         raise ConfigurationError(f"No Ray cluster runs on this machine, and none can be started: {reason}")
     return f"127.0.0.1:{port}"
+
+
+def _provide_rays_token() -> None:
+    """Create Ray's token file if it is needed, and make it private. Before 2.61, Ray lets every user read it."""
+    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return
+    try:
+        path = Path.home() / ".ray" / "auth_token"
+        if not path.exists():
+            create_token(path)
+        elif path.stat().st_mode & 0o077:
+            path.chmod(0o600)
+    except (OSError, RuntimeError) as error:
+        raise ConfigurationError(f"Ray's token cannot be written: {error}. Fix that, or set RAY_AUTH_TOKEN.") from error
+
+
+def _ray_directory() -> Path:
+    """Return a private directory for the files of a new Ray cluster. Ray lets every user write to its own."""
+    short = tempfile.gettempdir() if sys.platform == "linux" else "/tmp"  # The paths of Ray's sockets have a limit.
+    return private_directory(Path(os.environ.get("RAY_TMPDIR") or short))
 
 
 def _run_ray(*arguments: str) -> tuple[int, str]:
@@ -708,6 +748,7 @@ def _run_ray(*arguments: str) -> tuple[int, str]:
         # A separate POSIX session protects Ray from Ctrl-C and from the end of the terminal.
         done = subprocess.run(
             [command, *arguments],
+            env={**os.environ, "RAY_TMPDIR": str(_ray_directory())},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

@@ -3,12 +3,12 @@
 An endpoint has an address that is known beforehand: a terminal that runs a member serves tickets at the address of its
 ``-a`` and ``-p``. An endpoint carries no calls: with a ticket a process talks to the leader itself.
 
-**With a token** both sides prove that they know it by the same handshake that members use (``net.handshake``); the
+Both sides prove that they know the **security token**, by the handshake that members use (``net.handshake``); the
 token is never sent. The ticket contains the ensemble's secret, so it is encrypted (XChaCha20-Poly1305) with a key
 derived from the token. An eavesdropper can test guesses at the token offline, so the token must be long and random.
 Anybody who has the token can run code in the members, since they unpickle arguments.
 
-**Without a token** every process that reaches the endpoint is served. So both sides then allow loopback addresses only.
+The token is the one that is given, or else ``CONCOORD_TOKEN``, or else the one in the user's private file.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import os
 import random
 import re
 import secrets
+import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -33,7 +34,8 @@ import msgspec
 from Cryptodome.Cipher import ChaCha20_Poly1305
 from typing_extensions import override
 
-from concoord_ray.classic.addresses import is_loopback, numeric, resolve
+from concoord_ray.classic.addresses import resolve
+from concoord_ray.classic.private_files import token_file, users_token
 from concoord_ray.errors import (
     CallTimeout,
     ConcoordError,
@@ -44,8 +46,9 @@ from concoord_ray.errors import (
 from concoord_ray.net.blocking import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, Handler
 from concoord_ray.net.frames import Payload
-from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, checked_port
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, from_environment
 from concoord_ray.net.links import Listener
+from concoord_ray.net.probe import check_tls
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ObjectInfo
@@ -131,12 +134,11 @@ class Token:
         raise TypeError(f"A security token is not pickled: set {TOKEN_VARIABLE} where it is needed.")
 
 
-def known_token(token: str | Token | None) -> Token | None:
-    """Return the given token, or else that of ``CONCOORD_TOKEN``; None if there is none."""
+def known_token(token: str | Token | None) -> Token:
+    """Return the given token, or else that of ``CONCOORD_TOKEN``, or else the user's. Raises ConfigurationError."""
     if isinstance(token, Token):
         return token
-    token = token or os.environ.get(TOKEN_VARIABLE)
-    return Token(_key(_text("security token", token), _KEY_ROUNDS)) if token else None
+    return Token(_key(_text("security token", token or os.environ.get(TOKEN_VARIABLE) or users_token())))
 
 
 def _text(what: str, value: Any) -> str:
@@ -146,13 +148,9 @@ def _text(what: str, value: Any) -> str:
 
 
 @functools.lru_cache(maxsize=16)
-def _key(token: str, rounds: int) -> bytes:
+def _key(token: str) -> bytes:
     """Derive the handshake's secret from a security token. This is slow on purpose, to make guessing expensive."""
-    return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", rounds)
-
-
-#: The key that both sides use without a token.
-_NO_TOKEN = Token(_key("", 1))
+    return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", _KEY_ROUNDS)
 
 
 def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
@@ -178,26 +176,16 @@ class Endpoint(Handler):
         """Listen; port 0 is any free one.
 
         ``make_ticket`` is called on the endpoint's thread for each client, so it must be quick. While it raises a
-        ConcoordError, clients retry; a client that gives up reports that error's text. ``token`` defaults to
-        ``CONCOORD_TOKEN``.
+        ConcoordError, clients retry; a client that gives up reports that error's text. ``token`` is as for
+        ``known_token``.
 
-        Raises ConfigurationError if the address is not available, or if it is no loopback address and there is no
-        token.
+        Raises ConfigurationError if the address is not available, or if the token or the TLS settings are unusable.
         """
         self._make_ticket = make_ticket
-        token = known_token(token)
-        try:
-            hosts = numeric(host, checked_port(port))
-        except (OSError, ValueError) as error:
-            raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}.") from error
-        if token is None and not all(map(is_loopback, hosts)):
-            raise ConfigurationError(
-                f"cannot serve {Address(host, port)} without a token, since whoever reaches it could run code here: "
-                f"set {TOKEN_VARIABLE} to a long random string, the same for all, or listen on 127.0.0.1."
-            )
-        self._key = (token or _NO_TOKEN).key
+        self._key = known_token(token).key
+        tls = from_environment()
         self._loop = new_event_loop()
-        self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self)
+        self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self, tls=tls[0] if tls else None)
         self._thread = threading.Thread(target=self._run, name=f"concoord-endpoint-{port}", daemon=True)
         self._thread.start()
         try:
@@ -273,8 +261,8 @@ def fetch_ticket(
     Retries for ``timeout_s`` while no ensemble answers or is ready, then raises CallTimeout with the reason. If an
     endpoint answers that it is not ready, the limit is ``starting_timeout_s``, if that is longer.
 
-    Raises Unauthorized at once for a wrong or missing token (``CONCOORD_TOKEN``, unless it is given), and
-    ConfigurationError for an invalid address, or if something other than an endpoint answers there.
+    Raises Unauthorized at once for a wrong token (``known_token`` has the default), and ConfigurationError for an
+    invalid address, for wrong TLS settings, or if something other than an endpoint answers there.
     """
     token, begun_s = known_token(token), time.monotonic()
     where = re.sub(r"\s*,\s*", ",", _text("address", where).strip())
@@ -308,23 +296,21 @@ def fetch_ticket(
         pause_s = min(2 * pause_s, _AGAIN_S[1])
 
 
-def _fetch(address: Address, token: Token | None, timeout_s: float) -> Ticket:
+def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     """Make one attempt to fetch a ``Ticket`` from the endpoint at ``address``."""
-    if token is None and not all(is_loopback(each) for each in numeric(*address)):
-        raise ConfigurationError(
-            f"{address} is not dialed without a token, since whoever answers there could run code here: set "
-            f"{TOKEN_VARIABLE}, or give the token, as on the side of the ensemble."
-        )
-    key, asked = (token or _NO_TOKEN).key, secrets.token_bytes(_NONCE_BYTES)
-    handshake = ConnectorHandshake(_identity(), key)
+    key, asked, contexts = token.key, secrets.token_bytes(_NONCE_BYTES), from_environment()
+    handshake, tls = ConnectorHandshake(_identity(), key), contexts[1] if contexts else None
     try:
-        with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s)) as connection:
+        with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s, tls)) as connection:
             connection.send(_encode(_Ask(asked)))
             sealed = _decode_sealed(connection.receive()[0])
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError):
+        check_tls(address)
+        raise
     except Unauthorized:
         raise Unauthorized(
-            f"{address} has a different token from this process, or one of the two has none: set {TOKEN_VARIABLE} "
-            f"to the same string on both sides."
+            f"{address} has a different token from this process: set {TOKEN_VARIABLE} to the same string on both "
+            f"sides. Without it, the token is in {token_file()}, which differs for each user and machine."
         ) from None
     except ProtocolViolation as error:
         raise ConfigurationError(f"{address} is not an endpoint of an ensemble: {error}") from error

@@ -15,6 +15,7 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import TextIO
 
+from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 
 #: The module of each subcommand, in the order of ``--help``. A command imports only its own module: some work without
@@ -82,13 +83,13 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     return parser
 
 
-def _hide_token(arguments: Sequence[str]) -> None:
+def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     """If there is a security token among the arguments, restart this process with the token in its environment.
 
     Everybody on the machine can read arguments, and Ray lists them with its cluster's jobs.
     """
     token = argparse.ArgumentParser(add_help=False, exit_on_error=False)
-    token.add_argument("-t", "--token")
+    token.add_argument(*flags)
     try:
         found, others = token.parse_known_args(arguments)
     except argparse.ArgumentError:  # The command's own parser reports it.
@@ -98,6 +99,17 @@ def _hide_token(arguments: Sequence[str]) -> None:
 
         os.environ[TOKEN_VARIABLE] = found.token
         os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others])
+
+
+def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
+    """Use Ray's token if this user's clusters demand it, or if a terminal is about to start such a cluster.
+
+    That is Ray's default from 2.61 on. Earlier releases read ``RAY_AUTH_MODE`` only once, when Ray is imported.
+    """
+    is_named = os.environ.get("RAY_ADDRESS") or any(each.startswith("--address") for each in arguments)
+    own = own_clusters()
+    if all(own.values()) and (own or (command in ("replica", "acceptor") and not is_named)):
+        os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 
 def _reserve_stdout() -> TextIO:
@@ -121,7 +133,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             if command in ("replica", "acceptor"):
-                _hide_token(arguments)
+                _hide_token(arguments, "-t", "--token")
+            elif command == "nameserver":
+                _hide_token(arguments, "--token")
+            _choose_auth_mode(command, arguments)
         options = make_parser(command).parse_args(arguments)
         if is_process:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

@@ -52,8 +52,8 @@ class LeaderClient(ParticipantOwner):
             return Absence(
                 f"none of the replicas of ensemble {name!r} can be reached from here; they were last heard of at "
                 f"{', '.join(addresses)}",
-                f"{status} shows which of them are alive. Check that the network lets this process connect to them; "
-                f"retry.",
+                f"{status} shows which of them are alive. Check that the network lets this process connect to them, "
+                f"and that its TLS settings are theirs; retry.",
             )
         registries = self.participant.registries_sought()
         return Absence(

@@ -53,6 +53,7 @@ from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
     from concoord_ray.client.gateway import GatewayRole
+    from concoord_ray.logs import LogExcerpt, LogPosition
     from concoord_ray.protocol.saved import SavedState
     from concoord_ray.roles.acceptor import AcceptorRole
     from concoord_ray.roles.registry import RegistryRole
@@ -426,6 +427,11 @@ class RoleActor:
         """Copy this process's log messages to a ``logs.LogReceiver`` while that receiver exists. Safe to repeat."""
         self._log.send_to(where, level)
 
+    @ray.method(concurrency_group=_STATUS)
+    async def read_log(self, after: LogPosition, level: str) -> LogExcerpt:
+        """Return this process's recent log lines of at least ``level`` that follow ``after``."""
+        return self._log.read(after, level)
+
     async def announce_view(self) -> None:
         """Tell this member that the first view has been decided, so that it reads the view from the GCS now."""
         self._discovery.view_announced.set()
@@ -740,13 +746,23 @@ def kill(actor_name: str) -> None:
         ray.kill(ray.get_actor(actor_name, namespace=NAMESPACE), no_restart=True)
 
 
-def send_log(plan: Plan, member: Key, receivers: Sequence[str], level: str) -> None:
-    """Have a member copy its recent and future log messages to these ``logs.LogReceiver``s. Safe to repeat.
+def send_log(plan: Plan, member: Key, receiver: str, level: str) -> None:
+    """Have a member copy its recent and future log messages to a ``logs.LogReceiver``. Safe to repeat.
 
     Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
     """
     actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
-    ray.get([actor.log_to.remote(where, level) for where in receivers], timeout=_LOG_TIMEOUT_S)
+    ray.get(actor.log_to.remote(receiver, level), timeout=_LOG_TIMEOUT_S)
+
+
+def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExcerpt:
+    """Return a member's recent log lines of at least ``level`` that follow ``after``. Safe to repeat.
+
+    Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
+    """
+    actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
+    excerpt: LogExcerpt = ray.get(actor.read_log.remote(after, level), timeout=_LOG_TIMEOUT_S)
+    return excerpt
 
 
 def snapshot_of(plan: Plan, index: int, applied_slot: int, timeout_s: float) -> bytes:

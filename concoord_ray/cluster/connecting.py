@@ -12,7 +12,10 @@ import ray
 
 from concoord_ray import ray_private
 from concoord_ray.cluster import records
+from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import Address
+from concoord_ray.net.probe import check_tls
 
 _CONNECT_TIMEOUT_S = 5.0
 
@@ -20,10 +23,12 @@ _CONNECT_TIMEOUT_S = 5.0
 def connect(address: str) -> None:
     """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver.
 
-    Raises ConfigurationError if there is none, or if it refuses this process.
+    Raises ConfigurationError if there is none, if it refuses this process, or if it has other TLS settings.
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     found = find_cluster(address)
+    if ":" in found:
+        check_tls(Address.parse(found, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:
         with _muted_stderr():  # Ray's C++ code reports there that its log is off.
@@ -54,7 +59,7 @@ def _muted_stderr() -> Iterator[None]:
 def find_cluster(address: str) -> str:
     """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
 
-    ``ray.init`` alone would try such an address for many minutes.
+    ``ray.init`` alone would try such an address for many minutes. "auto" prefers a cluster of this user.
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
     if "://" in named:
@@ -64,12 +69,15 @@ def find_cluster(address: str) -> str:
         )
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
+    own = [] if named else list(own_clusters())
     try:
-        found = ray_private.cluster_address(address)
+        found = own[0] if len(own) == 1 else ray_private.cluster_address(address)
     except (ConnectionError, ValueError, OSError) as error:
         raise ConfigurationError(
             f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
         ) from error
+    if own and found not in own:
+        found = own[-1]
     _check_that_somebody_listens(found)
     return found
 

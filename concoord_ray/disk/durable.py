@@ -890,6 +890,8 @@ class Database:
             str(path), isolation_level=None, check_same_thread=False, cached_statements=2 * _ROWS_AT_ONCE
         )
         try:
+            if is_new:
+                path.chmod(0o600)  # It will have the ensemble's secret. SQLite gives its log the same mode.
             with explained(path):
                 self._set((*_FIXED_SETTINGS, *_SETTINGS) if is_new else _SETTINGS)
                 if is_new:

@@ -123,15 +123,20 @@ def _could_be_new(directory: Path) -> bool:
     return os.access(above, os.R_OK | os.W_OK) and not os.path.ismount(directory)
 
 
+def open_privately(path: str | Path, flags: int) -> int:
+    """Open a file, as an ``opener`` of ``open``. A new file is accessible only to this user."""
+    return os.open(path, flags, 0o600)
+
+
 def replace_file(path: Path, pieces: Iterable[bytes | memoryview], *, is_synced: bool = True) -> None:
-    """Write a file atomically, by renaming a temporary file. A crash may leave a partial ``path.*.tmp`` behind.
+    """Write a private file atomically, by renaming a temporary file. A crash may leave a partial ``path.*.tmp`` behind.
 
     Several processes and threads may do so at once: the last one wins. If ``is_synced`` is False, the file survives the
     death of the process, but not a power failure.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.{secrets.token_hex(4)}.tmp")
     try:
-        with temporary.open("wb") as file:
+        with open(temporary, "wb", opener=open_privately) as file:
             for piece in pieces:
                 file.write(piece)
             file.flush()
@@ -172,7 +177,7 @@ class DirectoryLock:
     def __init__(self, directory: Path) -> None:
         """Lock the directory. Raises ``StorageBusy`` if it is locked already, even by this process."""
         self._path = path = directory / LOCK_NAME
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+        self._descriptor = open_privately(path, os.O_RDWR | os.O_CREAT)
         try:
             self._claim(path)
         except BaseException:

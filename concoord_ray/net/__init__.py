@@ -8,6 +8,7 @@
 - ``links``: a ``Listener`` accepts connections, a ``Dialer`` keeps one to one target open, and ``Links`` holds all
   connections of a process.
 - ``blocking``: a connection for a thread that waits for each answer itself, without an event loop.
+- ``probe``: finds out whether this process and a server disagree about TLS.
 
 Delivery is not guaranteed: what was in flight when a connection ended may or may not have arrived. Retries belong to
 the layers above. After the handshake nothing in this package decodes or unpickles a payload.

@@ -1,8 +1,9 @@
-"""A dialed connection for a thread that waits for each answer itself, without an event loop. It has no TLS."""
+"""A dialed connection for a thread that waits for each answer itself, without an event loop."""
 
 from __future__ import annotations
 
 import socket
+import ssl
 import time
 
 from concoord_ray.net.frames import FrameParser, frame
@@ -18,12 +19,19 @@ class BlockingConnection:
     After an error or an interrupt it must be closed, since a frame may have been sent or read in part.
     """
 
-    def __init__(self, address: Address, handshake: ConnectorHandshake, max_frame_bytes: int, timeout_s: float) -> None:
+    def __init__(
+        self,
+        address: Address,
+        handshake: ConnectorHandshake,
+        max_frame_bytes: int,
+        timeout_s: float,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
         """Connect and run the handshake. Both, and every later ``receive``, must end within ``timeout_s`` from now.
 
         Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails. Frames
         that arrive in the same read as the end of the handshake are dropped: the caller must not depend on what the
-        peer sends first.
+        peer sends first. ``tls`` is the client context of ``handshake.from_environment()``.
         """
         self._until_s = time.monotonic() + timeout_s
         self._parser = FrameParser(max_frame_bytes)
@@ -31,6 +39,9 @@ class BlockingConnection:
         try:
             notice_death(self._sock, PEER_TIMEOUT_S)
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                self._sock = secured = tls.wrap_socket(self._sock)
+                handshake.binding = secured.get_channel_binding("tls-unique") or b""
             self._shake_hands(handshake)
         except BaseException:
             self._sock.close()

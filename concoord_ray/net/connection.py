@@ -25,7 +25,18 @@ from typing import Any, NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, FrameTooLarge, ProtocolViolation
-from concoord_ray.net.frames import HEADER_BYTES, Attached, FrameParser, Payload, bad_length, cut, frame, pack_length
+from concoord_ray.net.frames import (
+    HEADER_BYTES,
+    NO_TLS,
+    TLS_HELLO,
+    Attached,
+    FrameParser,
+    Payload,
+    bad_length,
+    cut,
+    frame,
+    pack_length,
+)
 from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason, channel_binding
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
 
@@ -496,7 +507,10 @@ class HandshakeTransport(asyncio.Protocol):
         while len(data) >= HEADER_BYTES and not self._over:
             length = int.from_bytes(data[:HEADER_BYTES], "big")
             if not 0 < length <= _MAX_HANDSHAKE_FRAME_BYTES:
-                self._fail(RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES))
+                is_tls = data.startswith(TLS_HELLO)
+                if is_tls and self._transport is not None:
+                    self._transport.write(NO_TLS)
+                self._fail(RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES), told=is_tls)
                 return
             stop = HEADER_BYTES + length
             if len(data) < stop:

@@ -78,6 +78,12 @@ def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
         yield piece
 
 
+#: The first bytes that a TLS client sends.
+TLS_HELLO = b"\x16\x03"
+#: The answer of a port without TLS to these. It lets the client tell such a port from a server that has died.
+NO_TLS = b"This port has no TLS.\n"
+
+
 def bad_length(header: int, max_frame_bytes: int, before: int = 0) -> ProtocolViolation:
     """Return the error for a length that no correct peer sends, with a guess at the protocol that the peer speaks.
 
@@ -85,7 +91,7 @@ def bad_length(header: int, max_frame_bytes: int, before: int = 0) -> ProtocolVi
     """
     length = before + (header & (_LAST - 1)) if header & _PIECE else header
     start = pack_length(header)
-    if start.startswith(b"\x16\x03"):
+    if start.startswith(TLS_HELLO):
         hint = " It looks like TLS: set Ray's RAY_USE_TLS alike in every process of the ensemble."
     elif start in (b"GET ", b"POST", b"HEAD", b"PUT ", b"PRI ", b"HTTP", b"SSH-"):
         hint = f" It looks like {start.decode().strip(' -')}: this port speaks only the protocol of concoord_ray."

@@ -158,6 +158,8 @@ def _context(purpose: int) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
+    if purpose == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # No connection is resumed, and a sender of logs takes any data for the end.
     try:
         context.load_cert_chain(os.environ[_CERT], os.environ[_KEY])
     except OSError as error:  # ssl.SSLError is one
@@ -297,7 +299,8 @@ class ConnectorHandshake:
         self, identity: PeerIdentity, secret: bytes, expected: Member | None = None, binding: bytes = b""
     ) -> None:
         self._identity = identity
-        self._binding = binding
+        #: The ``channel_binding`` of the connection. It may be set until the first payload is received.
+        self.binding = binding
         self._secret = checked_secret(secret)
         self._expected = expected
         self._nonce = secrets.token_bytes(_NONCE_BYTES)
@@ -328,7 +331,7 @@ class ConnectorHandshake:
         mismatch = _mismatch(self._identity, listener)
         if mismatch is not None:
             return _refuse(mismatch, self._identity, listener.protocol, listener.python)
-        transcript = _Transcript(self._identity, listener, self._nonce, challenge.nonce, self._binding)
+        transcript = _Transcript(self._identity, listener, self._nonce, challenge.nonce, self.binding)
         expected_proof = _proof(self._secret, _LISTENER_LABEL, transcript)
         if not hmac.compare_digest(expected_proof, challenge.proof):
             return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)

@@ -70,7 +70,7 @@ except Overdrawn as error:
         endpoint = Endpoint("127.0.0.1", 0, lambda: ensemble.ticket(info))
         done = subprocess.run(
             [bare_python(tmp_path / "bare"), "-c", script, f"127.0.0.1:{endpoint.address[1]}"],
-            env={"PYTHONPATH": str(tmp_path / "unpacked")},
+            env={"PYTHONPATH": str(tmp_path / "unpacked"), "HOME": str(Path.home())},
             cwd=tmp_path, timeout=60, capture_output=True, text=True, check=False,
         )  # fmt: skip
         endpoint.close()

@@ -57,6 +57,7 @@ def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path
         assert daemon.stderr is not None
         assert daemon.stderr.read() == ""
     assert sorted(path.name for path in tmp_path.iterdir()) == ["log", "log.1", "log.2"]
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
     kept = "".join((tmp_path / name).read_text() for name in ("log.2", "log.1", "log"))
     numbers = [int(line.split("a.b: ")[1].split()[0]) for line in kept.splitlines()]
     assert numbers == list(range(numbers[0], 500))

@@ -259,8 +259,7 @@ class Terminal:
 
 
 @pytest.fixture
-def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[Members]:
-    monkeypatch.delenv("CONCOORD_TOKEN", raising=False)
+def ensemble() -> Iterator[Members]:
     with members(replicas=2, acceptors=3) as made:
         made.create(objects.Counter, name="counter.Counter")
         yield made

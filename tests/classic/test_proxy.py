@@ -91,11 +91,6 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-@pytest.fixture(autouse=True)
-def no_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("CONCOORD_TOKEN", raising=False)
-
-
 def test_a_proxy_of_the_tutorials_semaphore_works() -> None:
     with serving(objects.Semaphore, 1) as served:
         semaphore = Semaphore(served.where)

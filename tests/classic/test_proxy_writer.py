@@ -110,9 +110,9 @@ def test_two_classes_of_a_module_have_proxies_of_their_own(folder: Path) -> None
 
 
 def test_a_token_is_neither_written_nor_printed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    proxy("lock.Lock", "-t", "secret", "-v", "-s")
+    proxy("lock.Lock", "-t", "open-sesame", "-v", "-s")
     said = capsys.readouterr()
-    assert "secret" not in said.out + said.err + (folder / "lockproxy.py").read_text()
+    assert "open-sesame" not in said.out + said.err + (folder / "lockproxy.py").read_text()
     assert "set CONCOORD_TOKEN" in said.err
 
 

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
 import socket
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
 
+from concoord_ray import ray_private
 from concoord_ray.classic import terminal
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.cli import main
 from concoord_ray.cluster import connecting
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.logs import LogReceiver
 from concoord_ray.objects import Counter
+from tests.support.certificates import use
 from tests.support.members import members
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -60,8 +63,7 @@ def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("replica -o semaphore", "module.Class"),
         ("replica -o semaphore.Semafore", "Semaphore"),
         ("replica -o nowhere.Thing", "There is no module"),
-        ("replica -o counter.Counter -a 192.0.2.1", "192.0.2.1:14000 without a token"),
-        ("replica -o counter.Counter -a 192.0.2.1 -t secret", "192.0.2.1:14000: "),
+        ("replica -o counter.Counter -a 192.0.2.1", "192.0.2.1:14000: "),
         ("replica -o counter.Counter -a nowhere.invalid", "nowhere.invalid"),
         ("replica -o counter.Counter -p 70000", "port 70000"),
         ("replica -o counter.Counter -p -1", "port -1"),
@@ -131,6 +133,33 @@ def test_errors_of_ray_init_are_reported_in_one_line(
     assert capfd.readouterr().err == ""
 
 
+def test_wrong_tls_settings_are_reported_before_ray_tries_them(
+    monkeypatch: pytest.MonkeyPatch, certificates: Path
+) -> None:
+    use(monkeypatch, certificates)
+    monkeypatch.setattr(connecting, "find_cluster", lambda address: address)
+    monkeypatch.delattr(ray, "init")
+    with contextlib.closing(LogReceiver("127.0.0.1", 0, lambda _: None)) as server:  # Any server with TLS will do.
+        with pytest.raises(ConfigurationError, match=r"TLS certificate of .* does not name 127\.0\.0\.1"):
+            connecting.connect(str(server.address))
+        monkeypatch.delenv("RAY_USE_TLS")
+        with pytest.raises(ConfigurationError, match="uses TLS, and this process does not"):
+            connecting.connect(str(server.address))
+
+
+def test_a_terminal_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    own: dict[str, bool] = {}
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr(ray_private, "cluster_address", lambda _: "192.0.2.1:1")
+    monkeypatch.setattr(connecting, "_check_that_somebody_listens", lambda _: None)
+    for module in (connecting, terminal):
+        monkeypatch.setattr(module, "own_clusters", lambda: own)
+    assert not terminal._has_own_cluster()
+    own.update({"192.0.2.1:2": True, "192.0.2.1:3": True})
+    assert terminal._has_own_cluster()
+    assert connecting.find_cluster("auto") in own
+
+
 def test_a_missing_ray_is_reported_in_one_line() -> None:
     """Commands that need no Ray work without it."""
     source = "import sys; sys.modules['ray'] = None; from concoord_ray.cli import main; sys.exit(main())"
@@ -147,26 +176,21 @@ def test_a_missing_ray_is_reported_in_one_line() -> None:
         assert done.stderr.count("\n") <= 1
 
 
-def test_start_ray_generates_a_missing_auth_token(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ray starts no cluster without one."""
-    command = directory / "ray"
-    command.write_text(
-        textwrap.dedent("""\
-            #!/bin/sh
-            cd "$(dirname "$0")"
-            echo "$@" >> typed
-            [ "$1" = get-auth-token ] && touch token
-            [ -e token ] || { echo "No token was found. Run \\`ray get-auth-token --generate\\` to make one."; exit 1; }
-        """)
-    )
+def test_start_ray_demands_a_private_token_and_uses_a_private_directory(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command, token = directory / "ray", directory / ".ray" / "auth_token"
+    command.write_text('#!/bin/sh\necho "$RAY_AUTH_MODE" "$RAY_TMPDIR" > seen\n')
     command.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(directory / "python"))
+    monkeypatch.setattr(os, "environ", {"HOME": str(directory), "RAY_TMPDIR": str(directory)})
     assert re.fullmatch(r"127\.0\.0\.1:\d+", terminal.start_ray())
-    assert [line.split()[0] for line in (directory / "typed").read_text().splitlines()] == [
-        "start",
-        "get-auth-token",
-        "start",
-    ]
+    mode, files = (directory / "seen").read_text().split()
+    assert (mode, Path(files).stat().st_mode & 0o777, token.stat().st_mode & 0o777) == ("token", 0o700, 0o600)
+    before = token.read_text()
+    token.chmod(0o644)  # As Ray writes it before 2.61.
+    terminal.start_ray()
+    assert (token.read_text(), token.stat().st_mode & 0o777) == (before, 0o600)
     command.write_text("#!/bin/sh\necho one\necho why\nexit 3\n")
     with pytest.raises(ConfigurationError, match="none can be started: why"):
         terminal.start_ray()

@@ -29,17 +29,13 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import CloseSession
 from concoord_ray.roles.directory import Boot, Directory
 from tests.machine.log import Log, result
+from tests.support.certificates import use
 from tests.support.local import PATIENCE_S, LocalEnsemble, local_ensemble
 
 SECRET = b"the secret of the ensemble......"
 TICKET = Ticket(Boot("here", "e" * 32, SECRET, Config(), Role.CLIENT, 0, "concoord"), Directory(()), "counter.Counter")
 ROOT = str(Path(__file__).parents[2])
 TOKEN = "correct horse battery staple"
-
-
-@pytest.fixture(autouse=True)
-def no_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("CONCOORD_TOKEN", raising=False)
 
 
 @contextlib.contextmanager
@@ -116,7 +112,8 @@ def test_repr_traceback_and_pickle_do_not_reveal_the_token_or_secret() -> None:
         pickle.dumps(known_token(TOKEN))
 
 
-def test_the_list_of_processes_does_not_show_the_token() -> None:
+@pytest.mark.parametrize("name", ["acceptor", "nameserver -n domain -t 1"])
+def test_the_list_of_processes_does_not_show_the_token(name: str) -> None:
     """Ray's list of drivers shows the same command line."""
     asked = threading.Event()
 
@@ -125,24 +122,42 @@ def test_the_list_of_processes_does_not_show_the_token() -> None:
         raise QuorumLost("not yet")
 
     with endpoint(TOKEN, make) as where:
-        command = [sys.executable, "-m", "concoord_ray", "acceptor", "-b", where, "-d", "--token", TOKEN, "-p", "0"]
+        command = [sys.executable, "-m", "concoord_ray", *name.split(), "-b", where, "-d", "--token", TOKEN, "-p", "0"]
         process = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": ROOT}, stdout=subprocess.DEVNULL)
         try:
             assert asked.wait(60), "the token has to reach the endpoint all the same"
             shown = subprocess.check_output(["ps", "-ww", "-o", "args=", str(process.pid)], text=True)
-            assert shown.strip().endswith(f"acceptor -b {where} -d -p 0")
+            assert shown.strip().endswith(f"{name} -b {where} -d -p 0")
         finally:
             process.kill()
             process.wait()
 
 
-def test_without_a_token_only_local_addresses_are_served_and_dialed() -> None:
-    with pytest.raises(ConfigurationError, match="without a token"):
-        Endpoint("0.0.0.0", 0, lambda: TICKET)
-    with pytest.raises(ConfigurationError, match="not dialed without a token"):
-        fetch_ticket("192.0.2.1:14000")
-    served = Endpoint("0.0.0.0", 0, lambda: TICKET, token=TOKEN)
-    served.close()
+def test_without_a_token_another_user_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    with endpoint() as where:
+        monkeypatch.setenv("HOME", str(tmp_path))
+        with pytest.raises(Unauthorized, match=r"\.concoord/token, which differs for each user"):
+            fetch_ticket(where)
+
+
+def test_an_endpoint_uses_tls_and_names_each_wrong_setting_at_once(
+    monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
+) -> None:
+    def check_refused(where: str, said: str) -> None:
+        with pytest.raises(ConfigurationError, match=said):
+            proxy.Proxy(where, timeout=3600.0)
+
+    with endpoint() as where:
+        use(monkeypatch, certificates)
+        check_refused(where, "This process uses TLS, and .* does not")
+    with endpoint() as where:
+        assert fetch_ticket(where) == TICKET
+        use(monkeypatch, foreign_certificates)
+        check_refused(where, "The TLS certificate of .* is refused")
+        monkeypatch.setenv("RAY_TLS_CA_CERT", str(certificates / "ca.pem"))
+        check_refused(where, "refuses the TLS certificate of this process")
+        monkeypatch.delenv("RAY_USE_TLS")
+        check_refused(where, "uses TLS, and this process does not")
 
 
 def test_a_port_in_use_raises_configuration_error() -> None:

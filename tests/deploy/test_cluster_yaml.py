@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import subprocess
@@ -68,6 +69,17 @@ def test_mounted_files_are_in_the_repository() -> None:
 @pytest.mark.parametrize("command", commands())
 def test_commands_are_valid_shell_syntax(command: str) -> None:
     subprocess.run(["bash", "-n", "-c", command], check=True, timeout=10)
+
+
+@pytest.mark.parametrize("is_there", [False, True])
+def test_the_directory_of_the_gcs_is_private_before_ray_starts(tmp_path: Path, is_there: bool) -> None:
+    if is_there:
+        (tmp_path / "ray_gcs").mkdir(0o755)
+    lines = config()["head_start_ray_commands"]
+    start = next(index for index, line in enumerate(lines) if "RAY_gcs_storage_path=$HOME/ray_gcs" in line)
+    script = "\n".join(["ray() { :; }", *lines[:start]])
+    subprocess.run(["bash", "-ec", script], env={"HOME": str(tmp_path), "PATH": os.defpath}, check=True, timeout=10)
+    assert (tmp_path / "ray_gcs").stat().st_mode & 0o777 == 0o700
 
 
 def test_ray_start_accepts_the_options_of_the_file() -> None:

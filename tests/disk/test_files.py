@@ -38,6 +38,13 @@ def test_new_directories_are_accessible_only_to_their_owner(tmp_path: Path) -> N
     assert [path.stat().st_mode & 0o777 for path in (tmp_path / "a", tmp_path / "a" / "b")] == [0o700, 0o700]
 
 
+def test_a_backup_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    backup.touch(0o644)
+    write_file(backup, b"state", ensemble="e", slot=7)
+    assert backup.stat().st_mode & 0o777 == 0o600
+
+
 def test_the_parents_of_directories_made_by_another_process_are_synced(tmp_path: Path) -> None:
     """That may be the acceptor's previous process, killed before it synced them."""
     (tmp_path / "a" / "b").mkdir(parents=True)

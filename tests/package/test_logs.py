@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -15,7 +16,8 @@ import pytest
 
 from concoord_ray import logs
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.logs import LogReceiver, NetworkHandler, ProcessLog
+from concoord_ray.logs import LogPosition, LogReceiver, NetworkHandler, ProcessLog
+from tests.support.certificates import use
 
 PATIENCE_S = 20.0
 
@@ -240,3 +242,55 @@ def test_an_invalid_log_level_in_the_environment_is_logged(
     log("replica 1 of here", log_to=str(received.address))
     wait_until(lambda: received.texts)
     assert "'LOUD'" in received.texts[0]
+
+
+def test_a_reader_gets_each_line_once_and_is_told_of_gaps(
+    log: Callable[..., ProcessLog], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs, "_RECENT_LINES", 3)
+    process, position = log("replica 1 of here"), LogPosition(process=-1, lines=7)  # From before a restart.
+
+    def read(level: str = "INFO") -> list[str]:
+        nonlocal position
+        excerpt = process.read(position, level)
+        position = excerpt.end
+        return [record.getMessage() for record in excerpt.records()]
+
+    say("one", "two")
+    assert (read(), read("DEBUG")) == (["one", "two"], [])
+    logging.getLogger("concoord_ray.test").debug("shown")
+    assert read("DEBUG") == ["shown"]
+    logging.getLogger("concoord_ray.test").debug("hidden")
+    assert read() == []
+    say(*"abcde")
+    assert read() == ["2 log lines came too fast, and were dropped", "c", "d", "e"]
+
+
+def test_with_tls_only_senders_with_a_certificate_are_heard(
+    log: Callable[..., ProcessLog], monkeypatch: pytest.MonkeyPatch, certificates: Path
+) -> None:
+    use(monkeypatch, certificates)
+    received = Received()
+    with send(received, line("forged")), socket.create_connection(received.address, PATIENCE_S):
+        wait_until(lambda: any("Set RAY_USE_TLS alike" in text for text in received.texts))
+        log("replica 1 of here", log_to=str(received.address))
+        said = [str(number) for number in range(200)]
+        say(*said)
+        received.wait_for(*said)
+        received.receiver.close()
+    assert "forged" not in received.texts
+
+
+def test_with_tls_no_line_is_sent_in_clear(
+    received: Received,
+    log: Callable[..., ProcessLog],
+    monkeypatch: pytest.MonkeyPatch,
+    certificates: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    use(monkeypatch, certificates)
+    log("replica 1 of here", log_to=str(received.address))
+    say("private")
+    wait_until(lambda: "TLS failed" in caplog.text and received.texts)
+    (told,) = received.texts
+    assert "uses TLS, and this process does not" in told

@@ -1,0 +1,79 @@
+"""A user's private files: the default security token, and the directory of a Ray that a terminal starts."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import tempfile
+from pathlib import Path
+
+from concoord_ray.errors import ConfigurationError
+
+#: The permissions of the group and of all others.
+_OTHERS = 0o077
+
+
+def token_file() -> Path:
+    """Return the path of the user's token. Under ``sudo`` the user is the one who typed it."""
+    user = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
+    return Path(os.path.expanduser(f"~{user}"), ".concoord", "token")
+
+
+def users_token() -> str:
+    """Return the token in ``token_file``, which the first call creates.
+
+    Raises ConfigurationError if the file cannot be read or created, is empty, or is open to other users.
+    """
+    path = token_file()
+    otherwise = "or set CONCOORD_TOKEN to a long random string, the same for all terminals and proxies"
+    if not path.is_absolute():
+        raise ConfigurationError(f"This user has no home directory for a security token. Set HOME, {otherwise}.")
+    try:
+        if not path.exists():
+            create_token(path)
+        mode, token = path.stat().st_mode, path.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(
+            f"The security token in {path} cannot be used: {error}. Fix it, {otherwise}."
+        ) from None
+    if mode & _OTHERS:
+        raise ConfigurationError(
+            f"{path} is open to other users, who could run code as you with that security token. Run: chmod 600 {path}"
+        )
+    if not token:
+        raise ConfigurationError(f"{path} is empty. Delete it to get a new security token, {otherwise}.")
+    return token
+
+
+def create_token(path: Path) -> None:
+    """Write a random token to a private file in a folder of the home directory, unless the file exists.
+
+    Several processes may do so at once: the first one wins, and none sees a partial file. Raises OSError.
+    """
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent) as new:
+        new.write(secrets.token_hex(32))
+        new.flush()
+        os.fsync(new.fileno())
+        if os.geteuid() == 0:  # Under sudo, the home directory may be another user's.
+            home = path.parents[1].stat()
+            os.chown(path.parent, home.st_uid, home.st_gid, follow_symlinks=False)
+            os.fchown(new.fileno(), home.st_uid, home.st_gid)
+        with contextlib.suppress(FileExistsError):
+            os.link(new.name, path)
+
+
+def private_directory(parent: Path) -> Path:
+    """Return this user's own directory in a ``parent`` that anybody may write to. Raises ConfigurationError."""
+    directory = parent / f"concoord-{os.geteuid()}"
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        found = directory.lstat()
+    except OSError as error:
+        raise ConfigurationError(
+            f"{directory} cannot be created: {error}. Name another place in RAY_TMPDIR."
+        ) from error
+    if found.st_uid != os.geteuid() or found.st_mode & _OTHERS:
+        raise ConfigurationError(f"{directory} is not private to this user. Remove it, or set RAY_TMPDIR.")
+    return directory

@@ -1,0 +1,91 @@
+"""Find out whether this process and a server disagree about TLS. The server may be one of ours, or Ray's GCS.
+
+A connection with wrong TLS settings mostly just closes, as if the server had died, and Ray retries it for minutes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import socket
+import ssl
+from typing import Any
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import Address, from_environment
+
+_TIMEOUT_S = 2.0
+#: The first byte of a TLS alert, and of a TLS handshake.
+_TLS_RECORDS = (b"\x15", b"\x16")
+
+
+def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
+    """Raise ConfigurationError if the server does not go with the TLS settings of this process.
+
+    Nothing is raised if the server does not answer. With ``is_name_checked``, the server's certificate must name the
+    IPv4 address that is dialed, as Ray demands.
+    """
+    contexts, first = from_environment(), _first_byte(address)
+    if not first:
+        return
+    if contexts is None:
+        if first in _TLS_RECORDS:
+            raise ConfigurationError(
+                f"{address} uses TLS, and this process does not: set RAY_USE_TLS=1, RAY_TLS_CA_CERT, "
+                f"RAY_TLS_SERVER_CERT and RAY_TLS_SERVER_KEY as on the nodes of the cluster."
+            )
+        return
+    if first not in _TLS_RECORDS:
+        raise ConfigurationError(f"This process uses TLS, and {address} does not: set RAY_USE_TLS alike on both sides.")
+    names = _certified_names(address, contexts[1])
+    if is_name_checked and names is not None and _is_ipv4(address.host) and address.host not in names:
+        raise ConfigurationError(
+            f"The TLS certificate of {address} does not name {address.host}, so Ray refuses it: add that address to "
+            f"its subjectAltName."
+        )
+
+
+def _first_byte(address: Address) -> bytes:
+    """Begin a TLS handshake, and return the first byte of the answer. Empty if there is no answer."""
+    hello = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="probe")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    try:
+        with socket.create_connection(address, _TIMEOUT_S) as connection:
+            connection.sendall(hello.read())
+            return connection.recv(1)
+    except OSError:
+        return b""
+
+
+def _certified_names(address: Address, context: ssl.SSLContext) -> set[str] | None:
+    """Return the names in the server's certificate, None if the server does not answer.
+
+    Raises ConfigurationError if either side refuses the other's certificate.
+    """
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # With 1.3, a client hears of a refusal only after the handshake.
+    try:
+        with socket.create_connection(address, _TIMEOUT_S) as plain, context.wrap_socket(plain) as connection:
+            certificate: Any = connection.getpeercert()
+    except ssl.SSLCertVerificationError as error:
+        raise ConfigurationError(
+            f"The TLS certificate of {address} is refused ({error.verify_message}): it must be valid today, and signed "
+            f"by the CA in RAY_TLS_CA_CERT."
+        ) from error
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError) as error:
+        raise ConfigurationError(
+            f"{address} refuses the TLS certificate of this process: RAY_TLS_SERVER_CERT must be valid today, and "
+            f"signed by the CA of the cluster."
+        ) from error
+    except OSError:
+        return None
+    return {name for _, name in certificate.get("subjectAltName", ())}
+
+
+def _is_ipv4(host: str) -> bool:
+    try:
+        ipaddress.IPv4Address(host)
+    except ValueError:
+        return False
+    return True
