@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from concoord_ray.config import Config
-from concoord_ray.errors import NoSuchObject, ObjectExists, Overloaded
+from concoord_ray.errors import NoSuchObject, ObjectExists, Overloaded, ProtocolViolation
+from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import thaw_loaded
 from concoord_ray.machine.quarantine import Quarantines
@@ -18,7 +19,9 @@ from concoord_ray.protocol.commands import (
     Keeping,
     ObjectInfo,
     Outcome,
+    Reinstate,
     Upgrade,
+    Verdict,
 )
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext
@@ -81,6 +84,27 @@ class Lifecycle:
             self._quarantines.tidy()
         return value(record.info)
 
+    def reinstate(self, command: Reinstate) -> Answer:
+        """Add a copy of a group from an earlier state. It is quarantined, so that ``Resume`` loads it."""
+        state = self._calls.state
+        if state.objects.find(command.name) is not None:
+            return refuse(ObjectExists(f"An object called {command.name!r} exists. Delete it, or give another as to=."))
+        if len(state.objects) >= self._config.max_objects:
+            return self._too_many()
+        try:
+            group = snapshot.imported(command.group, state.objects.next_id, {command.object_id: command.name})
+        except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
+            return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
+        state.objects.add_group(group)
+        state.note_holders([group])
+        (info,) = (record.info for record in group.objects.values() if record.info.name)
+        for object_id in group.objects:
+            if object_id != info.object_id:
+                state.keepers.begin_unkept(object_id)
+        cause = "has copied it from an earlier state, and it is not loaded yet"
+        self._quarantines.begin(Verdict((info.object_id,), "restore()", cause, kind=FaultKind.UNPICKLING))
+        return value(info)
+
     def delete(self, command: Delete) -> Answer:
         """Delete an object, and the nameless objects that only it referred to."""
         if not self._delete((command.object_id,)):
@@ -112,11 +136,7 @@ class Lifecycle:
         if existing is not None:
             return self._answer_for_existing(existing, command)
         if len(objects) >= self._config.max_objects:
-            text = (
-                f"There are {len(objects)} objects in the ensemble, and max_objects is {self._config.max_objects}. "
-                f"Delete some with concoord.delete(...)."
-            )
-            return refuse(Overloaded(text))
+            return self._too_many()
         context = CallContext(calls, session.id, seq, command.owner, 0)
         answer = objects.create(context, command)
         waiter = session.parked.get(seq)
@@ -131,6 +151,11 @@ class Lifecycle:
         elif command.name is None:
             calls.state.keepers.begin(session.id, context.object_id)
         return answer
+
+    def _too_many(self) -> Answer:
+        count, limit = len(self._calls.state.objects), self._config.max_objects
+        text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
+        return refuse(Overloaded(f"{text} Delete some with concoord.delete(...)."))
 
     def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
         if not command.get_if_exists:

@@ -208,6 +208,11 @@ class Quarantines:
         self._keep_call([each for each in involved if objects.info(each)], verdict or kept[0].verdict)
         return refuse(_KEPT)
 
+    def begin(self, verdict: Verdict) -> None:
+        """Quarantine objects without a fault, because the command that is executing says so."""
+        for object_id in verdict.objects:
+            self._quarantine(object_id, verdict)
+
     def _quarantine(self, object_id: int, verdict: Verdict) -> None:
         cases = self._state.cases
         members = self._objects.group_of(object_id)

@@ -17,7 +17,7 @@ end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of t
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
@@ -92,6 +92,14 @@ class _Core(msgspec.Struct, kw_only=True):
     codes: list[StoredCode]
 
 
+class _ExportedGroup(msgspec.Struct, array_like=True):
+    group: _StoredGroup
+    interfaces: list[_Interface]
+    codes: list[StoredCode]
+    data: bytes
+
+
+_decode_exported = msgspec.msgpack.Decoder(_ExportedGroup).decode
 _decode_core = msgspec.msgpack.Decoder(_Core).decode
 
 
@@ -140,6 +148,31 @@ def copy_of(group: Group, table: ObjectTable, host: Host) -> Group:
     draft.add(group)
     library = Library(draft.codes(group.codes))
     return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
+
+
+def exported(group: Group, table: ObjectTable, host: Host) -> bytes:
+    """Return a frozen group with its code as bytes, for ``imported``."""
+    draft = _Draft(table, host, ())
+    draft.add(group)
+    codes = draft.codes(group.codes)
+    return encode_message(_ExportedGroup(draft.stored(group), draft.interfaces, codes, bytes(draft.data[group])))
+
+
+def imported(data: bytes, first_id: int, names: Mapping[int, str]) -> Group:
+    """Return an ``exported`` group, frozen and not loaded, with ids from ``first_id`` on. Raises ValueError.
+
+    ``names`` has the new names by the former ids. Other objects get no name.
+    """
+    found = _decode_exported(data)
+    stored = found.group
+    if stored.frozen is None or not names.keys() <= {each.id for each in stored.objects if each.code is not None}:
+        raise ValueError("it is not frozen, or lacks the object")
+    new_ids = {each.id: object_id for object_id, each in enumerate(stored.objects, first_id)}
+    for each in stored.objects:
+        each.id, each.name = new_ids[each.id], names.get(each.id)
+    stored.frozen = stored.frozen.replaced(lambda target: (new_ids.get(target[0], first_id), target[1]))
+    stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
+    return _group(stored, ChunkedBytes.of(found.data), found.interfaces, Library(found.codes))
 
 
 class _Draft:

@@ -23,6 +23,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
+from concoord_ray.machine.freezing import freeze
 from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
@@ -56,9 +57,11 @@ from concoord_ray.protocol.commands import (
     ExpireSession,
     FaultKind,
     Keep,
+    ObjectInfo,
     OpenSession,
     Outcome,
     Quarantine,
+    Reinstate,
     Resize,
     Resume,
     SetLease,
@@ -124,6 +127,7 @@ class StateMachine:
             Construct: lifecycle.construct,
             Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
             Delete: lambda _session, _seq, command: lifecycle.delete(command),
+            Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
             Resume: lambda _session, _seq, command: quarantines.resume(command.object_id),
             DiscardCalls: lambda _session, _seq, command: value(quarantines.discard_calls(command.object_id)),
             SetLease: self._set_lease,
@@ -509,6 +513,16 @@ class StateMachine:
                 used.payload = used.payload.replace(old, new)
         state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
         return bytes(self.snapshot())
+
+    def reinstatement(self, info: ObjectInfo, name: str) -> Reinstate:
+        """Return the command that gives another state machine a copy of an object, and of its group, under a name.
+
+        The object must not be quarantined. Its group is frozen here afterwards.
+        """
+        group = self.objects.group(info.object_id)
+        assert group is not None
+        freeze(self.calls, info.object_id, value(None))
+        return Reinstate(name, info.object_id, snapshot.exported(group, self.objects, self.calls))
 
     def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""

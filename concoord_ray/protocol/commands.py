@@ -475,6 +475,19 @@ class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
     object_id: int
 
 
+class Reinstate(_Command, frozen=True, array_like=True, tag=40):
+    """Add a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
+
+    The object that had ``object_id`` there is now called ``name``, and the result is its ``ObjectInfo``. The other
+    objects of the group have no names. All get new ids.
+    """
+
+    name: str
+    object_id: int
+    #: From ``StateMachine.reinstatement``.
+    group: bytes
+
+
 Command = Union[
     OpenSession,
     CloseSession,
@@ -498,6 +511,7 @@ Command = Union[
     Keep,
     Resume,
     DiscardCalls,
+    Reinstate,
 ]
 
 

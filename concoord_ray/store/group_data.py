@@ -38,7 +38,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, entered
+from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, Waiter, entered
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
@@ -501,6 +501,11 @@ def loading(effects: Effects, object_id: int) -> entered:
     return entered(CallContext(_Loading(effects), 0, 0, "", object_id))
 
 
+def _made_by(unpickler: Any) -> Iterable[Any]:
+    """Return the objects that an unpickler has made, each once."""
+    return {identity(each): each for each in unpickler.memo.copy().values()}.values()
+
+
 class Reader:
     """Loads the data of groups with the code that they were written with."""
 
@@ -510,6 +515,8 @@ class Reader:
         self._parts: dict[Code, Parts] = {}
         self._table = ClassTable(library.by_id)
         self._object_id = 0
+        #: ``Frozen.new_ids`` of the data that are being loaded.
+        self._new_ids: dict[int, int] = {}
 
     @cached_property
     def _makers(self) -> Makers:
@@ -536,11 +543,15 @@ class Reader:
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
         self._object_id = next(iter(group.objects))
+        self._new_ids = group.frozen.new_ids if group.frozen is not None and data is group.data else {}
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
             (instances, guards, targets), deleted = self._unpickle(data)
-        return Loaded({**instances, **deleted}, guards, targets)
+        return Loaded(self._by_new_id({**instances, **deleted}), self._by_new_id(guards), targets)
+
+    def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
+        return {self._new_ids.get(object_id, object_id): each for object_id, each in by_id.items()}
 
     def _prepare(self, group: Group) -> None:
         for code in group.codes:
@@ -554,6 +565,9 @@ class Reader:
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
+        for each in _made_by(unpickler) if self._new_ids else ():
+            if issubclass(type(each), (Primitive, Waiter)):
+                object.__setattr__(each, "object_id", self._new_ids.get(each.object_id, self._object_id))
         return value, following
 
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
@@ -567,7 +581,7 @@ class Reader:
         if what == "bytecode":
             name, python, marshalled = args
             return marshal.loads(marshalled) if python == PYTHON else self._recompiled(name, python)
-        cls = self._class_of(*args[:2])
+        cls = self._class_of(self._new_ids.get(args[0], args[0]), args[1])
         return cls.__new__(cls, *args[2:]) if what == "new" else cls(*args[2:])
 
     def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:

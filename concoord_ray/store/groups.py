@@ -78,6 +78,9 @@ class Frozen(msgspec.Struct):
     grants: list[tuple[int, int, Any]] = []
     #: Grants that the calls in ``waiters`` had received, and that must be given back.
     void_grants: list[Any] = []
+    #: For a group that was copied from an earlier state: the present id for each object id in its pickled data. The
+    #: holders in that state count as ended.
+    new_ids: dict[int, int] = {}
 
     @property
     def answer(self) -> Answer:
@@ -94,6 +97,7 @@ class Frozen(msgspec.Struct):
             [(scope, replace(target)) for scope, target in self.holdings],
             [(session, seq, replace(target)) for session, seq, target in self.grants],
             [replace(target) for target in self.void_grants],
+            self.new_ids,
         )
 
 
@@ -244,7 +248,7 @@ class InboundReferences(NamedTuple):
         ended = []
         for scope, primitive in frozen.holdings:
             session = self.sessions.get(scope.session)
-            if session is None or scope.task in session.ended_tasks:
+            if session is None or scope.task in session.ended_tasks or frozen.new_ids:
                 ended.append((scope, primitive))
             else:
                 session.holdings.setdefault(scope, {})[primitive] = None

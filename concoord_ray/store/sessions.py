@@ -248,6 +248,10 @@ class Keepers:
         self._on_object[object_id] = {}
         self.add(session, (HandleRef(object_id),))
 
+    def begin_unkept(self, object_id: int) -> None:
+        """Start counting the references to a new object of which no process has a handle."""
+        self._on_object[object_id] = {}
+
     def add(self, session: int, references: Collection[HandleRef], *, is_giving: bool = False) -> None:
         """Add references of a session. References to deleted or permanent objects are ignored."""
         for reference in references:

@@ -503,6 +503,16 @@ class ObjectTable:
             new.deleted[object_id] = Deleted.of(new.objects.pop(object_id).info)
         for old in dict.fromkeys(self._objects[object_id].group for object_id in new.objects):
             self._dissolve(old)
+        self._insert(new)
+
+    def add_group(self, new: Group) -> None:
+        """Add a group from another state machine. Its objects have the next ids, and names that are free."""
+        new.codes = tuple(map(self.library.adopt, new.codes))
+        self._names.update({each.info.name: object_id for object_id, each in new.objects.items() if each.info.name})
+        self.next_id += len(new.objects) + len(new.deleted)
+        self._insert(new)
+
+    def _insert(self, new: Group) -> None:
         for record in new.objects.values():
             record.code = self.library.codes[record.code.id]
         self._objects.update(new.objects)
