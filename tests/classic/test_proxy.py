@@ -15,6 +15,7 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from concoord_ray import objects
@@ -23,7 +24,8 @@ from concoord_ray.classic.proxy import Proxy, connect
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.errors import ConfigurationError, IdempotencyError, NoSuchObject, OutcomeUnknown
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.commands import About, ObjectInfo
+from concoord_ray.runtime.signatures import wait_parameters
 from tests.support.members import Members, members
 
 PATIENCE_S = 20.0
@@ -325,3 +327,23 @@ def test_a_proxys_call_with_an_idempotency_key_counts_once() -> None:
         assert [counter.concoord_call_once(key, "increment", 5) for key in "aab"] == [5, 5, 10]
         with pytest.raises(IdempotencyError, match="other arguments"):
             counter.concoord_call_once("a", "increment", 6)
+
+
+def test_the_timeout_of_a_method_holds_while_the_executor_is_stopped() -> None:
+    with members(cancel_timeout_s=0.2) as ensemble:
+        info = ensemble.create(objects.Semaphore, 1, name="permits")
+        about = About(waits=wait_parameters(objects.Semaphore, info.methods))
+        served = Served(ensemble, msgspec.structs.replace(info, about=about))
+        with contextlib.ExitStack() as stack:
+            stack.callback(proxy._close_all)
+            stack.callback(served.endpoint.close)
+            semaphore, pid = Semaphore(served.where), ensemble.roles[Role.REPLICA, 0]._supervisor._executor.pid
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                submitted = semaphore._concoord_submit("acquire", (), {"timeout": 0.01})
+                with pytest.raises(OutcomeUnknown):
+                    semaphore._concoord_call("acquire", (False,), {})
+                assert isinstance(submitted.exception(PATIENCE_S), OutcomeUnknown)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            assert semaphore.acquire() is True
