@@ -481,7 +481,8 @@ def upgrade(
 
     The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
     ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
-    this call raises too, and nothing has changed. An upgrade ends a quarantine.
+    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine, and the new class gets
+    the answered calls that were kept for the object.
 
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.

@@ -413,7 +413,7 @@ def delete(target: str | Handle[Any] | Typed, *, namespace: str | None = None, e
 def resume(
     target: str | Handle[Any] | Typed, *, discard_calls: bool = False, ensemble: str | None = None
 ) -> Handle[Any]:
-    """End the quarantine of an object, given by name or handle, and of the other objects in its group.
+    """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
 
     The object continues with the same code from its last good state. That is the state before the faulty call or, after
     a divergence, the leader's state. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to

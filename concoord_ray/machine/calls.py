@@ -49,6 +49,7 @@ from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
+from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
@@ -329,7 +330,7 @@ class Calls(Host):
             self.keep(session, seq, told)
             return CancelResult.WITHDRAWN
         answer = session.answers.get(seq)
-        if answer is not None and answer.grants and not command.timed_out:
+        if answer is not None and not command.timed_out and (answer.grants or self._void_frozen(session, seq)):
             self.give_back(answer.grants)
             self.keep(session, seq, told)
             return CancelResult.GIVEN_BACK
@@ -345,6 +346,16 @@ class Calls(Host):
             waiter.deadline_ns = soon_ns
             self.state.timers.set(waiter)
         return value(None)
+
+    def _void_frozen(self, session: Session, seq: int) -> bool:
+        """Have a call's grants in a frozen group given back when that group thaws. Returns whether it has any."""
+        for group in dict.fromkeys(map(self.state.objects.group, self.state.quarantines.cases)):
+            frozen = None if group is None else group.frozen
+            if frozen is not None and (own := [each for each in frozen.grants if each[:2] == (session.id, seq)]):
+                frozen.grants = [each for each in frozen.grants if each[:2] != (session.id, seq)]
+                frozen.void_grants += (grant for _, _, grant in own)
+                return True
+        return False
 
     def give_back(self, grants: Sequence[RevocableGrant]) -> None:
         """Undo the grants of a call, the last first."""
@@ -372,7 +383,7 @@ class Calls(Host):
 
         A hook may reach user code, so the primitive's object is blamed for any fault from here on.
         """
-        mark(primitive.object_id, f"{type(primitive).__name__}.{hook}")
+        mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
         return self.state.objects.group(primitive.object_id) is not None
 
     def unpark(self, session: Session, seq: int) -> None:
@@ -421,7 +432,11 @@ class Calls(Host):
         """Ring an alarm. ``growth`` counts for each object the timers set in this slot, less those that have rung."""
         owner, before = owner_of(alarm), self.state.timers.n_set
         if type(alarm.primitive) is Timer:
-            if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
+            record = self.state.objects.record(owner)
+            if record is not None and record.suspension is not None:
+                alarm.deadline_ns = ON_HOLD_NS
+                self.state.timers.set(alarm)
+            elif (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
                 self._timer_raised(alarm.primitive, error)
         elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
@@ -443,10 +458,9 @@ class Calls(Host):
             record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, text)
 
     def cancel_timers_of(self, object_id: int) -> None:
-        """Cancel the timers that a failed constructor has set.
+        """Cancel the timers of an object that is gone, such as those that a failed constructor has set.
 
-        The timers would otherwise fire if the object's group survives. It does survive if other objects were among the
-        constructor's arguments.
+        The timers would otherwise fire if the object's group survives.
         """
         for each in self.state.timers.live() if self.state.objects.group(object_id) else ():
             if type(each.primitive) is Timer and owner_of(each) == object_id:

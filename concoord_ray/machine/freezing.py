@@ -1,23 +1,70 @@
-"""Freeze a group of objects, so that none of its code runs, and thaw it again. Quarantines are built on this.
+"""Suspend one object, or freeze a whole group, and let them go on again. Quarantines are built on this.
 
-Freezing answers the group's parked calls, and sets aside its alarms and what sessions hold in it. So no timeout and no
-end of a session can reach the group. Thawing puts these back, and catches up on what has ended meanwhile.
+Suspending an object answers its parked calls, refuses new ones, and puts its timers on hold as they come due. Its state
+stays in use: the other objects of its group can reach it, and what sessions hold in it is released as ever.
+
+Freezing a group stops all of its code. It answers the group's parked calls, and sets aside its alarms and what sessions
+hold in it. So no timeout and no end of a session can reach the group. Thawing puts these back, makes the releases that
+have come meanwhile, and catches up on what has ended.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
+from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.marker import mark
-from concoord_ray.runtime.context import entered
-from concoord_ray.store.groups import Frozen, Group
+from concoord_ray.runtime.context import CallContext, entered
+from concoord_ray.store.deadlines import ON_HOLD_NS
+from concoord_ray.store.groups import Frozen, Group, KeptRelease, Record, Suspension, owner_of
 from concoord_ray.store.sessions import Answer
+
+#: A frozen group keeps this many releases, and refuses further ones like other calls.
+_MOST_RELEASES = 100_000
 
 
 def is_frozen(calls: Calls, object_id: int) -> bool:
     """Return whether an object's group is frozen."""
     group = calls.state.objects.group(object_id)
     return group is not None and group.frozen is not None
+
+
+def is_suspended(calls: Calls, object_id: int) -> bool:
+    """Return whether an object exists and is suspended."""
+    record = calls.state.objects.record(object_id)
+    return record is not None and record.suspension is not None
+
+
+def suspend(calls: Calls, record: Record, answer: Answer, *, runs_releases: bool) -> None:
+    """Suspend an object of a running group. Its parked calls, and all later ones, get ``answer``.
+
+    The parked calls are withdrawn like cancelled ones, since they may wait in a primitive that other objects use.
+    """
+    state, object_id = calls.state, record.info.object_id
+    record.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
+    sessions = state.sessions.values() if object_id in state.n_parked_in else ()
+    waiters = [waiter for session in sessions for waiter in session.parked.values() if waiter.object_id == object_id]
+    calls.withdraw(waiters)
+    for waiter in waiters:
+        calls.give_back(state.grants.pop((waiter.session, waiter.seq), ()))
+        calls.keep(state.sessions[waiter.session], waiter.seq, answer)
+
+
+def _end_suspensions(calls: Calls, records: Iterable[Record]) -> None:
+    """Let objects take calls again. Their timers that are on hold fire in the next slot."""
+    state = calls.state
+    suspended = {record.info.object_id: record for record in records if record.suspension is not None}
+    for record in suspended.values():
+        record.suspension = None
+    for alarm in state.timers.live() if suspended else ():
+        if alarm.deadline_ns == ON_HOLD_NS and owner_of(alarm) in suspended:
+            alarm.deadline_ns = state.time_ns + 1
+            state.timers.set(alarm)
+            calls.may_have_timers = True
 
 
 def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
@@ -46,23 +93,41 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
     state.note_holders([group])
 
 
+def keep_release(calls: Calls, session: int, seq: int, command: Call) -> bool:
+    """Keep a call that gives back a grant until its group thaws, if that is frozen. Returns whether it does."""
+    state = calls.state
+    group = state.objects.group(command.object_id)
+    if group is None or group.frozen is None or not state.objects.gives_back(command):
+        return False
+    if len(group.frozen.releases) >= _MOST_RELEASES:
+        return False
+    call = replace(command, args=bytes(command.args))  # Large ones are a memoryview.
+    group.frozen.releases.append(KeptRelease(state.next_slot, session, seq, call))
+    return True
+
+
 def thaw(calls: Calls, object_id: int) -> None:
-    """Load and thaw an object's group, if it is frozen. Raises, and changes nothing, if the group cannot be loaded."""
-    group = calls.state.objects.group(object_id)
+    """Let an object go on: load and thaw its group if that is frozen, and else end the object's suspension.
+
+    Raises, and changes nothing, if the group cannot be loaded.
+    """
+    objects = calls.state.objects
+    group = objects.group(object_id)
     if group is not None and group.frozen is not None:
         mark(object_id, "__setstate__")
-        calls.state.objects.load(group)
-        thaw_loaded(calls, group)
+        objects.load(group)
+        _thaw_loaded(calls, group, group.frozen)
+    elif (record := objects.record(object_id)) is not None:
+        _end_suspensions(calls, [record])
 
 
-def thaw_loaded(calls: Calls, group: Group) -> None:
+def _thaw_loaded(calls: Calls, group: Group, frozen: Frozen) -> None:
     """Thaw a loaded group, and tell its primitives of the calls and scopes that have ended while it was frozen."""
-    frozen, group.frozen = group.frozen, None
-    if frozen is None:
-        return
+    group.frozen = None
     calls.state.note_holders(())
     ended = calls.state.inbound.put_back(frozen)
     calls.may_have_timers = True
+    _end_suspensions(calls, group.objects.values())
     for waiter in frozen.waiters:
         waiter.deadline_ns = None
         waiter.queue.remove(waiter)
@@ -70,22 +135,38 @@ def thaw_loaded(calls: Calls, group: Group) -> None:
         for waiter in frozen.waiters:
             waiter.primitive._gone(waiter)
         calls.give_back(frozen.void_grants)
+        for release in frozen.releases:
+            _release(calls, release)
         for scope, primitive in ended:
             primitive._release_scope(scope)
+
+
+def _release(calls: Calls, release: KeptRelease) -> None:
+    """Make a kept release. Its caller has an answer already, so its result or exception is dropped."""
+    state, call = calls.state, release.call
+    state.objects.call(CallContext(calls, release.session, release.seq, call.owner, call.object_id), call)
+    session = state.sessions.get(release.session)
+    if session is not None and release.seq in session.parked:
+        calls.withdraw((session.parked[release.seq],))
+    state.grants.pop((release.session, release.seq), None)
 
 
 def adopt(calls: Calls, source: Calls, object_id: int) -> None:
     """Replace an object's frozen group by a copy of its frozen group in another state machine, with its keys.
 
-    The group may have more objects in ``source``. Raises ValueError if it would replace a group that is not frozen, or
-    only some objects of a group. Nothing has changed then.
+    The group may have more objects in ``source``. It keeps the releases that have come after the last slot there.
+    Raises ValueError if it would replace a group that is not frozen, or only some objects of a group. Nothing has
+    changed then.
     """
     objects, theirs = calls.state.objects, source.state.objects.group(object_id)
     if theirs is None or theirs.frozen is None or objects.record(object_id) is None:
         raise ValueError(f"object {object_id} is not frozen in both state machines")
-    for mine in {record.group for each in theirs.objects if (record := objects.record(each))}:
+    releases = []
+    for mine in dict.fromkeys(record.group for each in theirs.objects if (record := objects.record(each))):
         if mine.frozen is None or not mine.objects.keys() <= theirs.objects.keys():
             raise ValueError(f"the objects {list(theirs.objects)} cannot replace {list(mine.objects)}")
+        releases += [each for each in mine.frozen.releases if each.slot >= source.state.next_slot]
+    theirs.frozen.releases += sorted(releases, key=lambda each: each.slot)
     group = snapshot.copy_of(theirs, source.state.objects, source)
     objects.replace_group(group)
     calls.state.keys = calls.state.keys.with_keys_of(group.objects, source.state.keys)

@@ -8,7 +8,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectExists, Overloaded, ProtocolViolation
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.freezing import thaw_loaded
+from concoord_ray.machine.freezing import is_suspended
 from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.protocol.commands import (
     Construct,
@@ -67,22 +67,18 @@ class Lifecycle:
     def upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and end its quarantine if it has one.
 
-        An upgrade to a version that the object has had before does nothing. The exception is a quarantined object that
-        is given its present class again: it is loaded with that class, and resumed.
+        An upgrade to a version that the object has, or has had, does nothing. The exception is an object that stores
+        values of classes from another version of Python: its present class comes with new copies of those.
         """
-        objects = self._calls.state.objects
-        self._quarantines.catch_up(command.object_id)
-        record = objects.record(command.object_id)
+        record = self._calls.state.objects.record(command.object_id)
         if record is None:
             return no_such_id(command.object_id)
         is_present = command.about.class_id == record.info.about.class_id
-        if not is_known(record, command) or (is_present and record.group.frozen is not None):
-            error = objects.upgrade(self._calls.own_context(), record, command)
-            if error is not None:
-                return self._calls.note_error(command.object_id, "the upgrade", error)
-            thaw_loaded(self._calls, record.group)
-            self._quarantines.tidy()
-        return value(record.info)
+        if is_known(record, command) and (not is_present or all(code.is_runnable for code in record.group.codes)):
+            return value(record.info)
+        if (error := self._quarantines.upgrade(record, command)) is not None:
+            return self._calls.note_error(command.object_id, "the upgrade", error)
+        return value(self._calls.state.objects.info(command.object_id))
 
     def reinstate(self, command: Reinstate) -> Answer:
         """Add a copy of a group from an earlier state. It is quarantined, so that ``Resume`` loads it."""
@@ -182,6 +178,8 @@ class Lifecycle:
         state, deleted = self._calls.state, set()
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
+            if is_suspended(self._calls, object_id):
+                self._calls.cancel_timers_of(object_id)
             if state.objects.delete(object_id):
                 deleted.add(object_id)
         if deleted:

@@ -1,19 +1,23 @@
 """Quarantine: apply the verdicts in the log to the replicated state, and resume objects (Rules R21 and R22).
 
-A verdict freezes the groups of its objects just before the entry at fault. Nothing is frozen if it is enough to refuse
-that entry: if it only creates, upgrades or resumes an object, or brings a class that is not installed.
+A verdict takes effect just before the entry at fault. It costs as little as will do:
+
+- Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
+- The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
+- The object's group is frozen, if the group's state cannot be saved, loaded or replayed, or has diverged.
 
 A fault may also appear when the log is *replayed*, for example after a library has changed. The calls that this fault
 stops were answered long ago, and must not be lost. These **kept calls** are stored in an **incident**: a snapshot from
 before the first fault, and the log up to the last slot that may have been answered. Resuming an object replays that log
 in a scratch state machine, with the timers, sessions and cancellations of that time, and copies the object from there.
+Upgrading the object does the same, with the new class from the slot of the fault on.
 """
 
 from __future__ import annotations
 
 import pickletools
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -21,11 +25,12 @@ from msgspec.structs import replace
 from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.freezing import adopt, freeze, is_frozen, thaw
+from concoord_ray.machine.freezing import adopt, freeze, is_frozen, is_suspended, suspend, thaw
 from concoord_ray.machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
+    BEFORE_ENTRIES,
     Batch,
     Call,
     Command,
@@ -40,17 +45,20 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     Verdict,
     decode_command,
+    encode_message,
     has_raised,
 )
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.introspection import summary_of
-from concoord_ray.store.groups import owner_of
+from concoord_ray.store.groups import Record, owner_of
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, value
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
+#: The faults that suspending one object would not stop.
+_OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK)
 _KEPT = OutcomeUnknown(
     "The object was quarantined while the log was replayed. This call is kept, and takes effect when the object is "
     "resumed or upgraded: do not repeat it."
@@ -118,7 +126,7 @@ class Quarantines:
     def tidy(self) -> None:
         """Drop the ``QuarantineCase`` of each deleted or thawed object, and each ``Incident`` that no object needs."""
         state = self._state
-        ended = {each for each in state.cases if not (self._objects.info(each) and is_frozen(self._calls, each))}
+        ended = {each for each in state.cases if not self._is_quarantined(each)}
         waiting = {case.component for each, case in state.cases.items() if case.incident and each not in ended}
         for each in ended:
             if state.cases[each].component not in waiting:  # Otherwise other objects' kept calls still involve it.
@@ -129,6 +137,10 @@ class Quarantines:
         }
         if ended:
             self._calls.applied.quarantined = self.listed()
+
+    def _is_quarantined(self, object_id: int) -> bool:
+        exists = self._objects.record(object_id) is not None
+        return exists and (is_frozen(self._calls, object_id) or is_suspended(self._calls, object_id))
 
     # Verdicts.
 
@@ -165,21 +177,25 @@ class Quarantines:
         return is_late
 
     def enforce(self, verdicts: Iterable[Verdict], entry: Entry | None) -> None:
-        """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests."""
-        objects, self._refusal, self._creation_at_fault = self._objects, None, None
-        for verdict in verdicts:
+        """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests.
+
+        Groups are frozen first. Suspending an object runs hooks, and one of the verdicts may be about these.
+        """
+        objects = self._objects
+        for verdict in sorted(verdicts, key=_costs_group, reverse=True):
             command = None if entry is None else _command_of(entry)
+            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(verdict.objects[0])
             if isinstance(command, Create) and verdict.objects == (objects.next_id,):
                 self._creation_at_fault = verdict
-                continue
-            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(verdict.objects[0])
-            if is_own and not verdict.answered_below and (verdict.is_missing_code or type(command) is not Call):
+            elif is_own and not verdict.keeps_calls and (verdict.is_missing_code or type(command) is not Call):
                 self._refusal = _refusal(verdict, command)
-                continue
-            for object_id in verdict.objects:
-                self._quarantine(object_id, verdict)
-            if is_own and not verdict.keeps_calls and type(command) is not Call:
-                self._refusal = _refusal(verdict, command)
+            else:
+                for object_id in verdict.objects:
+                    self._quarantine(object_id, verdict, command)
+
+    def end_entry(self) -> None:
+        """Forget what ``enforce`` has decided about the entry that was executed."""
+        self._refusal = self._creation_at_fault = None
 
     def intercept(self, command: Command) -> Answer | None:
         """Return the answer to a command that must not execute now, or None if it may execute.
@@ -211,22 +227,44 @@ class Quarantines:
     def begin(self, verdict: Verdict) -> None:
         """Quarantine objects without a fault, because the command that is executing says so."""
         for object_id in verdict.objects:
-            self._quarantine(object_id, verdict)
+            self._freeze(object_id, verdict)
 
-    def _quarantine(self, object_id: int, verdict: Verdict) -> None:
-        cases = self._state.cases
-        members = self._objects.group_of(object_id)
-        records = [record for each in members if (record := self._objects.record(each))]
-        if verdict.kind is FaultKind.FINALIZER or not members:
-            _never_finalized.extend(record.instance for record in records)
+    def _quarantine(self, object_id: int, verdict: Verdict, command: Command | None) -> None:
+        """Apply a verdict to one object, which may be deleted. ``command`` is that of the entry at fault."""
+        group, record = self._objects.group(object_id), self._objects.record(object_id)
+        if verdict.kind is FaultKind.FINALIZER or group is None:
+            _never_finalized.extend(each.instance for each in (() if group is None else group.objects.values()))
             _never_finalized.extend(target for target in self._calls.inbound.all() if owner_of(target) == object_id)
-        known = cases.get(members[0]) if members else None
-        if not members or (known is not None and (self._is_recording(known.incident) or not verdict.keeps_calls)):
+        if group is None:
+            return
+        if _costs_group(verdict) or group.frozen is not None or (record is None and verdict.entry != BEFORE_ENTRIES):
+            self._freeze(object_id, verdict)
+        elif self._calls.state.unreadable:
+            raise unreadable_fault(self._calls.state)
+        elif record is None:  # Only its timers still run.
+            self._calls.cancel_timers_of(object_id)
+        else:
+            self._suspend(record, verdict, command)
+
+    def _suspend(self, record: Record, verdict: Verdict, command: Command | None) -> None:
+        info, before = record.info, record.suspension
+        runs_releases = before is None or before.runs_releases
+        if type(command) is Call and command.object_id == info.object_id and self._objects.gives_back(command):
+            # The fault may be that of a guarded call which the release has woken. If not, there is a second verdict.
+            runs_releases = before is None and verdict.method != f"{info.class_name}.{command.method}"
+        self._state.cases[info.object_id] = QuarantineCase(replace(verdict, objects=()), component=info.object_id)
+        suspend(self._calls, record, refuse(_error(info, verdict, 0)), runs_releases=runs_releases)
+
+    def _freeze(self, object_id: int, verdict: Verdict) -> None:
+        cases, members = self._state.cases, self._objects.group_of(object_id)
+        known = cases.get(members[0]) if is_frozen(self._calls, object_id) else None
+        if known is not None and (self._is_recording(known.incident) or not verdict.keeps_calls):
             return
         incident = verdict.answered_below if verdict.keeps_calls else 0
         for each in members:
             cases[each] = QuarantineCase(replace(verdict, objects=()), incident, component=members[0])
-        info = self._objects.info(object_id) or records[0].info
+        info = self._objects.info(object_id) or self._objects.info(members[0])
+        assert info is not None
         freeze(self._calls, object_id, refuse(_error(info, verdict, len(members) - 1)))
 
     # Incidents.
@@ -247,7 +285,7 @@ class Quarantines:
         """
         cases = self._state.cases
         for each in involved:
-            self._quarantine(each, verdict)
+            self._freeze(each, verdict)
         cases[involved[-1]].calls += 1
         components = {cases[each].component for each in involved}
         for case in cases.values() if len(components) > 1 else ():
@@ -277,15 +315,36 @@ class Quarantines:
         """
         if self._objects.info(object_id) is None:
             return no_such_id(object_id)
-        self.catch_up(object_id)
-        for each in self._component(object_id):
+        self._catch_up(object_id, None)
+        self._thaw(object_id, self._component(object_id))
+        return value(None)
+
+    def upgrade(self, record: Record, command: Upgrade) -> Answer | None:
+        """Give an object another class, which also gets its kept calls, and end its quarantine. Raises CannotExecute.
+
+        If the upgrade raises, nothing changes and the error is returned.
+        """
+        object_id, data = command.object_id, record.group.data
+        if self.has_kept_calls(object_id):
+            error = self._catch_up(object_id, command)
+        elif data is not None and not len(data):  # Other replicas may still have the object in memory.
+            raise _cannot(
+                object_id, FaultKind.REPLAY, "unpickling", f"failed: its data are missing. {record.group.gap}"
+            )
+        else:
+            error = self._objects.upgrade(self._calls.own_context(), record, command)
+        if error is None:
+            self._thaw(object_id, (object_id,))
+        return error
+
+    def _thaw(self, blamed: int, object_ids: Iterable[int]) -> None:
+        for each in object_ids:
             try:
-                with MARKER.blaming(object_id):
+                with MARKER.blaming(blamed):
                     thaw(self._calls, each)
             except Exception as error:  # Whatever unpickling raises.
-                raise _cannot(object_id, FaultKind.UNPICKLING, "unpickling", f"failed: {summary_of(error)}") from error
+                raise _cannot(blamed, FaultKind.UNPICKLING, "unpickling", f"failed: {summary_of(error)}") from error
         self.tidy()
-        return value(None)
 
     def discard_calls(self, object_id: int) -> int:
         """Drop the calls that a quarantined object has yet to replay, and return their number.
@@ -298,25 +357,28 @@ class Quarantines:
             case.incident = case.calls = 0
         return count
 
-    def catch_up(self, object_id: int) -> None:
+    def _catch_up(self, object_id: int, upgrade: Upgrade | None) -> Answer | None:
         """Replay the calls that were kept for a quarantined object, but leave it frozen. Raises CannotExecute.
 
-        This covers all objects with the same ``QuarantineCase.component``.
+        This covers all objects with the same ``QuarantineCase.component``. Returns the error if ``upgrade`` raises.
         """
         component = self._component(object_id)
         key = component[object_id].incident if component else 0
         if not key:
-            return
+            return None
         try:
             with MARKER.blaming(object_id):
-                self._replay(key, component)
+                self._replay(key, component, upgrade)
+        except _UpgradeRaised as failed:
+            return failed.answer
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
             why = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {summary_of(error)}"
             raise _cannot(object_id, FaultKind.REPLAY, f"replaying {count} answered calls", why) from error
         self.discard_calls(object_id)
+        return None
 
-    def _replay(self, key: int, component: dict[int, QuarantineCase]) -> None:
+    def _replay(self, key: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> None:
         incident = self._state.incidents[key]
         verdicts = []
         for verdict in incident.verdicts:
@@ -330,7 +392,11 @@ class Quarantines:
         for each in replayed.unreadable.keys() - component.keys():
             freeze(scratch.calls, each, refuse(_KEPT))
         batches = incident.batches
-        for index, batch in enumerate(batches):
+        to_replay: Iterable[Batch] = batches
+        if upgrade is not None:
+            own = (each for each in incident.verdicts if upgrade.object_id in each.objects and each not in verdicts)
+            to_replay = _with_upgrade(scratch.calls, batches, upgrade, next(own, component[upgrade.object_id].verdict))
+        for index, batch in enumerate(to_replay):
             scratch.apply_batch(replayed.next_slot, batch, verdicts)
             for fault in scratch.take_applied().raised:
                 if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
@@ -343,6 +409,52 @@ class Quarantines:
             assert info is not None
             freeze(scratch.calls, each, refuse(_error(info, component[each].verdict, len(component) - 1)))
             adopt(self._calls, scratch.calls, each)
+
+
+class _UpgradeRaised(Exception):
+    """Ends the replay of an incident, since the upgrade in it has raised."""
+
+    def __init__(self, answer: Answer) -> None:
+        self.answer = answer
+
+
+def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: Verdict) -> Iterator[Batch]:
+    """Yield the batches to replay. Upgrade the object before the batch of its fault, or else as soon as it exists.
+
+    If the command at fault brought a class, the new class takes its place: it is constructed instead, and an upgrade to
+    the faulty class does nothing.
+    """
+    state, remaining = scratch.state, iter(batches)
+    objects, faulty = state.objects, None
+    for batch in remaining:
+        entries = list(batch.entries)
+        if state.next_slot == fault.slot and fault.objects and 0 <= fault.entry < len(entries):
+            faulty = _command_of(entries[fault.entry])
+        if state.next_slot >= fault.slot and objects.record(upgrade.object_id) is not None:
+            remaining = chain((batch,), remaining)
+            break
+        if state.next_slot == fault.slot and isinstance(faulty, Create):
+            new = {name: getattr(upgrade, name) for name in ("class_name", "cls", "methods", "about")}
+            creation = replace(faulty, class_id=upgrade.about.class_id, **new)
+            entries[fault.entry] = replace(entries[fault.entry], command=encode_message(creation))
+        yield replace(batch, entries=tuple(entries))
+    record = objects.record(upgrade.object_id)
+    if record is None:
+        raise ValueError("its constructor has failed")
+    if (error := objects.upgrade(scratch.own_context(), record, upgrade)) is not None:
+        raise _UpgradeRaised(error)
+    if isinstance(faulty, (Create, Upgrade)):
+        record.history += ((faulty.about.class_id, ""),)
+    for member in record.group.objects:
+        state.unreadable.pop(member, None)
+    yield from remaining
+    if record.info.about.class_id != upgrade.about.class_id:
+        raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
+
+
+def _costs_group(verdict: Verdict) -> bool:
+    """Return whether a verdict freezes the whole group of an object, instead of suspending the object."""
+    return verdict.keeps_calls or verdict.source is not None or verdict.kind in _OF_GROUP
 
 
 def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:
@@ -397,7 +509,7 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
     if verdict.keeps_calls:
         calls = " Its data and all answered calls are kept; if a library has changed, put back what is missing."
     elif verdict.method == snapshot.REFUSED:
-        calls = " Snapshots have None in place of a value such as a generator, and an upgrade continues with that."
+        calls = " After an upgrade it has None in place of any value such as a generator or a file."
     elif verdict.answered_below:
         calls = (
             f" The leader changed meanwhile: if the last one answered calls of this object in slots {verdict.slot} to "

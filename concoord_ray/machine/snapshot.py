@@ -42,7 +42,7 @@ from concoord_ray.runtime.introspection import identity, summary_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.group_data import Reader, Writer
-from concoord_ray.store.groups import Deleted, Frozen, Group, Host, Record, Stub, owner_of
+from concoord_ray.store.groups import Deleted, Frozen, Group, Host, Record, Stub, Suspension, owner_of
 from concoord_ray.store.table import ObjectTable
 
 _CORE_LENGTH = struct.Struct(">Q")
@@ -65,6 +65,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     code: bytes | None = None
     history: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
+    suspension: Suspension | None = None
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -107,7 +108,7 @@ _decode_core = msgspec.msgpack.Decoder(_Core).decode
 
 
 class Written(NamedTuple):
-    """A snapshot, and one fault for each group that has got a gap in it and is not frozen."""
+    """A snapshot, and one fault for each group that is not frozen and could not be restored from it."""
 
     data: ChunkedBytes
     faults: list[Verdict]
@@ -190,10 +191,11 @@ class _Draft:
         self._instances: set[int] = set()
         self.interfaces: list[_Interface] = []
         self.data: dict[Group, ChunkedBytes] = {}
-        #: Why groups get a gap.
+        #: Why groups could not be pickled, or not unpickled again.
         self.faults = {
             group: fault for fault in omit if (group := table.group(fault.objects[0])) and group.data is None
         }
+        self._with_gaps = set(self.faults)
 
     def target_key(self, target: Any) -> TargetKey:
         object_id = owner_of(target)
@@ -218,24 +220,31 @@ class _Draft:
 
     def _as_far_as_possible(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
         """Call a method of the writer, and again with ``drops`` if it fails. Returns None if that fails too."""
-        for drops in (False, True):
-            try:
-                return write(drops=drops)
-            except SnapshotFailed as error:
-                text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
-                for group in groups:
-                    blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
-                    self.faults.setdefault(group, Verdict((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
-        return None
+        try:
+            return write()
+        except SnapshotFailed as error:
+            text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
+            for group in groups:
+                blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
+                self.faults.setdefault(group, Verdict((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
+        self._writer.dropped.clear()
+        try:
+            written = write(drops=True)
+        except SnapshotFailed:
+            written = None
+        if written is None or self._writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
+            self._with_gaps.update(groups)
+        return written
 
     def stored(self, group: Group) -> _StoredGroup:
         """Describe a group that was added. Call this after ``codes``."""
         objects = [self._object(each.info) for each in group.deleted.values()]
         objects += (
-            self._object(each.info, each.code.id, each.history, each.timer_failure) for each in group.objects.values()
+            self._object(each.info, each.code.id, each.history, each.timer_failure, each.suspension)
+            for each in group.objects.values()
         )
         codes, frozen, size_bytes = [code.id for code in group.codes], self._frozen.get(group), len(self.data[group])
-        gap = group.gap or str(self.faults.get(group, ""))
+        gap = str(self.faults[group]) if group in self._with_gaps else group.gap
         return _StoredGroup(
             objects, codes, group.installed, size_bytes, frozen, group.until_search, group.unreached, gap
         )
@@ -305,7 +314,7 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
             group.deleted[each.id] = Deleted.of(info)
         else:
             record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.history, record.timer_failure = each.history, each.timer_failure
+            record.history, record.timer_failure, record.suspension = each.history, each.timer_failure, each.suspension
     return group
 
 

@@ -23,7 +23,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
-from concoord_ray.machine.freezing import freeze
+from concoord_ray.machine.freezing import freeze, keep_release
 from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
@@ -232,17 +232,22 @@ class StateMachine:
         quarantines.enforce([each for each in verdicts if each.entry == BEFORE_ENTRIES], None)
         if state.unreadable:
             raise unreadable_fault(state)
-        if self.calls.fire_timers():
+        if self.calls.fire_timers() or verdicts:  # A suspension withdraws calls, which may make guards true.
             self._run_ready(None)
         for index, entry in enumerate(batch.entries):
             self.calls.marker.entry = index
-            quarantines.enforce([each for each in verdicts if each.entry == index], entry)
+            if at_entry := [each for each in verdicts if each.entry == index]:
+                quarantines.enforce(at_entry, entry)
+                self._run_ready(None)
             self._apply_entry(entry)
+            quarantines.end_entry()
+        self.calls.marker.entry = AFTER_ENTRIES
         quarantines.enforce([each for each in verdicts if each.entry == AFTER_ENTRIES], None)
         if batch.verdicts:
             applied.is_late |= quarantines.end_slot(batch.verdicts)
             applied.verdicts += batch.verdicts
         if verdicts or batch.verdicts:
+            self._run_ready(None)
             applied.quarantined = self.quarantined
 
     def _digest_state(self) -> None:
@@ -343,6 +348,8 @@ class StateMachine:
             return calls.refusal()
         if command.key is not None:
             return self._keyed_calls.call(session, seq, command, command.key)
+        if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
+            return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id)
         return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
 

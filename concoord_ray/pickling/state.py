@@ -100,6 +100,11 @@ class DroppingPickler(StatePickler):
     Any other error is raised as usual. This class must come first among the bases of a pickler.
     """
 
+    def __init__(self, dropped: list[type], *arguments: Any) -> None:
+        """The types of the dropped values are appended to ``dropped``. ``arguments`` are for the other base."""
+        super().__init__(*arguments)
+        self._dropped = dropped
+
     @override
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
@@ -111,6 +116,7 @@ class DroppingPickler(StatePickler):
             return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
         except TypeError as error:
             if kind.__module__ in ("builtins", "_io") or "cannot pickle" in summary_of(error):
+                self._dropped.append(kind)
                 return type(None), ()
             raise
 

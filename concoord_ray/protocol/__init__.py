@@ -68,9 +68,11 @@ Faults of user code:
 - R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
   applies from there on every replica. A leader proposes no verdict while it knows of a replica that has executed that
   slot without a fault, unless that replica's state is wrong. It executes nothing before it has learned the verdicts of
-  earlier leaders.
+  earlier leaders. A crash or hang quarantines only the object whose call it was, since the rollback has left its group
+  in a good state. A release is made all the same: at once, or when the quarantine ends.
 - R22. A verdict says which of the skipped calls may have been answered. If the log shows that a leader has executed
-  them, they are stored, and run when the object is resumed. Otherwise the error names the slots in doubt.
+  them, they are stored, and run when the object is resumed or upgraded. Otherwise the error names the slots in doubt,
+  and a constructor or an upgrade is only undone.
 - R23. A replica that has executed what a verdict skips rolls back; if it cannot, it restores another replica's
   snapshot before it leads. Its own state becomes the ensemble's only if no other replica leads, and the object's error
   then says so.

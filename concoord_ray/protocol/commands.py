@@ -51,7 +51,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class FaultKind(IntEnum):
     """The kind of user code that a verdict blames, as far as that changes how the verdict is applied."""
 
-    #: A method, a guard, a timer, or anything else that is not listed below.
+    #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
     OTHER = 0
     #: A constructor. Skipping it leaves no object that could tell callers of the fault.
     CONSTRUCTOR = 1
@@ -63,6 +63,8 @@ class FaultKind(IntEnum):
     UNPICKLING = 4
     #: Replaying the answered calls of a quarantined object. The object stays quarantined.
     REPLAY = 5
+    #: A hook of a primitive, as at the end of a session. Only freezing the group keeps it from running.
+    HOOK = 6
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
@@ -464,7 +466,7 @@ class SetLease(_Command, frozen=True, array_like=True, tag=30):
 
 
 class Resume(_Command, frozen=True, array_like=True, tag=19):
-    """End the quarantine of an object and its group. No effect on an object that is not quarantined."""
+    """End the quarantine of an object, and of those quarantined with it. No effect if it is not quarantined."""
 
     object_id: int
 

@@ -77,7 +77,7 @@ class Saved(_JobMessage, tag=8):
     slot: int
     #: Those faults of the request whose groups were left out.
     omitted: list[Verdict]
-    #: One for each group that has a gap, and has yet to be quarantined.
+    #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
     faults: list[Verdict]
 
 

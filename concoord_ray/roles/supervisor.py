@@ -499,7 +499,7 @@ class Supervisor:
         If the snapshot has failed, or has a gap, the former standby stays the executor.
         """
         self._reloading = None
-        if isinstance(taken, Snapshot) and not header(taken.data).gaps:
+        if isinstance(taken, Snapshot) and not taken.faults and not header(taken.data).gaps:
             logger.warning("the state is loaded anew after a rollback, since a library has started threads")
             self.close()
             self._spawn()

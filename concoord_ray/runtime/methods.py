@@ -150,6 +150,9 @@ def gives_back(method: _F) -> _F:
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
     Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
 
+    A quarantine does not refuse the call either, unless such a call has caused it. If the whole group is quarantined,
+    the call returns None, and is executed when the quarantine ends. An exception that it raises then is lost.
+
     The ensemble never calls the method by itself, not even for a holder that was killed.
     """
     setattr(method, _GIVES_BACK, True)

@@ -99,8 +99,7 @@ class Verdicts:
         if fault.slot >= below:
             return fault
         later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
-        creates = fault.kind is FaultKind.CONSTRUCTOR  # No object would be left to say that the call was undone.
-        if creates and has_raised(fault, later):
+        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
-        return replace(fault, answered_below=below, keeps_calls=has_run or creates or fault.is_missing_code)
+        return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)

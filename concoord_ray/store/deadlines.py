@@ -10,6 +10,8 @@ from concoord_ray.runtime.context import Alarm, Waiter
 
 #: The heap is not cleaned while it has fewer deadlines than this.
 _SLACK = 64
+#: The deadline of a timer that has come due while its object is suspended. Ensemble time never reaches it.
+ON_HOLD_NS = 1 << 62
 
 
 class _Deadline(NamedTuple):
@@ -70,7 +72,7 @@ class Deadlines:
         """Return the earliest deadline, None if there is none."""
         while self._heap and not self._heap[0].is_live:
             heapq.heappop(self._heap)
-        return self._heap[0].deadline_ns if self._heap else None
+        return self._heap[0].deadline_ns if self._heap and self._heap[0].deadline_ns != ON_HOLD_NS else None
 
     def is_alarm_next(self) -> bool:
         """Return whether the earliest deadline is an alarm's."""

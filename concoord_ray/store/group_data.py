@@ -350,7 +350,8 @@ class _DroppingCode(DroppingPickler, _StoredCodePickler):
 class Writer:
     """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
 
-    With ``drops``, its methods write None in place of values such as generators, instead of failing.
+    With ``drops``, its methods write None in place of values such as generators, instead of failing. They do not check
+    then that the result can be unpickled.
     """
 
     def __init__(self, library: Library, effects: Effects) -> None:
@@ -359,6 +360,8 @@ class Writer:
         self.referred: dict[bytes, dict[str, None]] = {}
         #: The name that ``Parts`` gives to each bytecode object, by identity.
         self.bytecode: dict[int, str] = {}
+        #: The type of each value that was dropped.
+        self.dropped: list[type] = []
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
         self._with_collections: set[Code] = set()
@@ -371,7 +374,7 @@ class Writer:
         """
         try:
             value = _contents(group.objects, targets)
-            return self._pickle(_DroppingData(self), group, value) if drops else self._write(group, value)
+            return self._pickle(_DroppingData(self.dropped, self), group, value) if drops else self._write(group, value)
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -440,7 +443,7 @@ class Writer:
         parts, stored = self._reader.parts(code), code.stored
         changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
         copies = dict(stored.copies)
-        pickler = (_DroppingData if drops else _OutOfOrder)(self)
+        pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
         for name in (*changed, *self.referred[code.id]):
             with deep_stack():
@@ -458,11 +461,13 @@ class Writer:
             return code.stored
         mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
         pickled = ChunkedBytes()
-        pickler = (_DroppingCode if drops else _StoredCodePickler)(pickled, is_of_group)
+        pickler = (
+            _DroppingCode(self.dropped, pickled, is_of_group) if drops else _StoredCodePickler(pickled, is_of_group)
+        )
         try:
             with deep_stack():
                 pickler.dump((code.cls, list(code.classes.values())))
-            if pickler.restores_itself:
+            if pickler.restores_itself and not drops:
                 ClassTable({}).load(bytes(pickled))
             return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=bytes(pickled))
         except MemoryError:

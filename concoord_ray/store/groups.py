@@ -1,12 +1,13 @@
-"""Groups: objects that may share state, because one was passed to another. A group is stored, and fails, as a whole.
+"""Groups: objects that may share state, because one was passed to another. A group is stored as a whole.
 
 Sessions and deadlines live outside the groups, and refer to things inside them: a session to its waiters, to the
 primitives that it holds and to its grants; a deadline to its alarm or waiter. These are the **inbound references** of a
 group, and the things that they refer to are its **targets**. A snapshot stores an inbound reference as the index of its
 target in the group's data. While those data are not loaded, a ``Stub`` stands in for each target.
 
-A group is **frozen** when its code must not run, for example after a quarantine. Its inbound references are then set
-aside, so that no timeout and no end of a session can reach it.
+A group is **frozen** when its code must not run, for example since its data cannot be loaded. Its inbound references
+are then set aside, so that no timeout and no end of a session can reach it. A single object is **suspended** when its
+calls are refused while the rest of its group goes on.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import ObjectInfo, Outcome
+from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Effects, Primitive
@@ -59,6 +60,24 @@ def owner_of(target: Any) -> int:
     return object_id
 
 
+class Suspension(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a suspended object: the answer that its calls get."""
+
+    outcome: Outcome
+    payload: bytes
+    #: Whether calls that give back a grant still run. They do unless such a call is at fault.
+    runs_releases: bool
+
+
+class KeptRelease(msgspec.Struct, frozen=True, array_like=True):
+    """A call that gives back a grant, and came while its group was frozen. It runs when the group thaws."""
+
+    slot: int
+    session: int
+    seq: int
+    call: Call
+
+
 class Frozen(msgspec.Struct):
     """The state of a group whose code must not run, for example because it is quarantined.
 
@@ -76,11 +95,12 @@ class Frozen(msgspec.Struct):
     holdings: list[tuple[Scope, Any]] = []
     #: (session, seq, grant) of calls that were answered before the group was frozen.
     grants: list[tuple[int, int, Any]] = []
-    #: Grants that the calls in ``waiters`` had received, and that must be given back.
+    #: Grants of the calls in ``waiters``, and of cancelled calls, which must be given back.
     void_grants: list[Any] = []
     #: For a group that was copied from an earlier state: the present id for each object id in its pickled data. The
     #: holders in that state count as ended.
     new_ids: dict[int, int] = {}
+    releases: list[KeptRelease] = []
 
     @property
     def answer(self) -> Answer:
@@ -98,6 +118,7 @@ class Frozen(msgspec.Struct):
             [(session, seq, replace(target)) for session, seq, target in self.grants],
             [replace(target) for target in self.void_grants],
             self.new_ids,
+            self.releases,
         )
 
 
@@ -168,6 +189,7 @@ class Record:
     #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
     history: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
+    suspension: Suspension | None = None
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id

@@ -49,7 +49,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered, executing
 from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
@@ -127,7 +127,7 @@ class ObjectTable:
             return no_such(command.name)
         record = self._objects[info.object_id]
         used, failure = use(sessions, info, command.limit), record.timer_failure
-        if not _is_running(record.group):
+        if not _is_usable(record):
             return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used, "", failure))
         mark(info.object_id, f"{info.class_name}.__repr__")
         others = by_identity(other.instance for other in record.group.objects.values())
@@ -164,12 +164,12 @@ class ObjectTable:
         return [record.info for record in self._objects.values()]
 
     def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
-        """Return the objects that are loaded and not frozen.
+        """Return the objects that are loaded, and neither frozen nor suspended.
 
         With a ``limit``, return at most that many objects; ``seed`` chooses which.
         """
         records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
-        return [(record.info, record.instance) for record in records if _is_running(record.group)]
+        return [(record.info, record.instance) for record in records if _is_usable(record)]
 
     def class_name(self, object_id: int) -> str:
         """Return the name of an object's class, empty if there is no such object."""
@@ -222,10 +222,10 @@ class ObjectTable:
     def creation_again(self, command: Construct) -> Create | Answer:
         """Return a ``Create`` command for a new, unnamed object of the same class as an existing object.
 
-        Return a refusal instead if the existing object is deleted, frozen or not loaded.
+        Return a refusal instead if the existing object is deleted, frozen, suspended or not loaded.
         """
         record = self._objects.get(command.object_id)
-        if record is None or not _is_running(record.group):
+        if record is None or not _is_usable(record):
             return _unusable(command.object_id, record)
         info = record.info
         creation = None, False, record.code.id, info.class_name, b"", info.methods, command.args, command.owner
@@ -280,6 +280,8 @@ class ObjectTable:
         if record is None or record.instance is None or record.group.frozen is not None:
             return _unusable(command.object_id, record)
         context.method = command.method
+        if record.suspension is not None and not (record.suspension.runs_releases and self.gives_back(command)):
+            return _unusable(command.object_id, record)
         mark(command.object_id, f"{record.info.class_name}.{command.method}")
         is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
         return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
@@ -609,19 +611,20 @@ class ObjectTable:
         record = self._objects.get(object_id)
         return record is None or bool(record.info.methods.get(method, _READONLY) & _READONLY)
 
-    def gives_back(self, command: Call) -> bool:
+    def gives_back(self, command: Call | CallContext) -> bool:
         """Return whether the called method gives back a grant, as ``release`` does."""
         record = self._objects.get(command.object_id)
         return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
 
     def instance(self, ensemble: str, object_id: int) -> Any:
-        """Return the object that a handle among a call's arguments stands for."""
+        """Return the object that a handle among a call's arguments stands for. A release may name a suspended one."""
         if ensemble != self._ensemble:
             raise ValueError("A handle of another ensemble was given as an argument; objects share only within one.")
         record = self._objects.get(object_id)
         if record is None:
             raise NoSuchObject(f"The handle given as an argument is of object {object_id}, which was deleted.")
-        if not _is_running(record.group):
+        call = executing()
+        if not (_is_running(record.group) if call is not None and self.gives_back(call) else _is_usable(record)):
             raise _CommandRefused(_unusable(object_id, record))
         return record.instance
 
@@ -630,12 +633,18 @@ def _is_running(group: Group) -> bool:
     return group.frozen is None and group.data is None
 
 
+def _is_usable(record: Record) -> bool:
+    return record.suspension is None and _is_running(record.group)
+
+
 def _unusable(object_id: int, record: Record | None) -> Answer:
-    """Return the answer to the use of an object that is deleted, frozen or not loaded."""
+    """Return the answer to the use of an object that is deleted, frozen, suspended or not loaded."""
     if record is None:
         return no_such_id(object_id)
     if record.group.frozen is not None:
         return record.group.frozen.answer
+    if record.suspension is not None:
+        return Answer(record.suspension.outcome, record.suspension.payload)
     return refuse(StorageError(f"This replica could not load the object with id {object_id}. Try again."))
 
 

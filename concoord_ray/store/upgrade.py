@@ -251,6 +251,8 @@ class Rebuild(Reader):
                 group.frozen = group.frozen.replaced(lambda target: new[identity(target)])
             elif new:
                 self._inbound.replace(lambda target: new.get(identity(target), target))
+        elif group.frozen is None:
+            self._inbound.replace(lambda stub: loaded.targets[stub.index] if group.has(stub) else stub)
         group.install(*loaded)
 
     @override

@@ -27,7 +27,7 @@ from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.memory import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
 from tests.integration.waiting import until
-from tests.machine.log import Handle, calling, upgrading
+from tests.machine.log import Handle, calling, creation, upgrading
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
@@ -230,17 +230,17 @@ def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     assert call(here, bad, "read") == 20
 
 
-def test_objects_that_share_state_are_quarantined_together_and_keep_their_holders(here: Members) -> None:
-    bad, lock, passing = (here.create(cls).object_id for cls in (Buggy, Lock, Counter))
-    call(here, bad, "add", "", Handle(lock, here.ensemble))
+def test_objects_that_share_state_with_a_bad_one_go_on(here: Members) -> None:
+    bad, other, lock, table = (here.create(cls).object_id for cls in (Buggy, Buggy, Lock, Map))
+    for each in (bad, other):
+        call(here, each, "add", "", Handle(lock, here.ensemble))
+        call(here, table, "set", each, Handle(each, here.ensemble))
     call(here, lock, "acquire")
     with pytest.raises(Quarantined):
-        call(here, bad, "add", "crash", Handle(passing, here.ensemble))
-    with pytest.raises(Quarantined, match="share state"):
-        call(here, lock, "locked")
-    assert call(here, passing, "increment") == 1
-    here.client.call(Resume(lock))
-    assert (call(here, lock, "locked"), call(here, bad, "read")) == (True, 1)
+        call(here, bad, "add", "crash")
+    assert (call(here, lock, "locked"), call(here, other, "add"), call(here, table, "size")) == (True, 2, 2)
+    here.client.call(Resume(bad))
+    assert call(here, bad, "read") == 1
 
 
 def test_a_constructor_that_crashes_creates_nothing(here: Members) -> None:
@@ -364,6 +364,66 @@ def test_divergence_without_a_majority_quarantines_one_object_of_the_class(keeps
         here.client.call(Resume(bad))
         for index in range(3):
             assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told * keeps
+
+
+# The leader is lost.
+
+
+def leader_of(here: Members) -> int:
+    return until(lambda: [each.member for each in here.directory().members if each.is_leader])[0].index
+
+
+def crash_slowly(_: Any = None) -> None:
+    time.sleep(0.5)
+    os._exit(3)
+
+
+class Stillborn(Buggy):
+    def __init__(self) -> None:
+        crash_slowly()
+
+
+@SLOW
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_constructor_or_migration_that_crashes_is_only_undone_when_the_leader_is_lost(
+    tmp_path: Path, is_stored: bool
+) -> None:
+    with members(replicas=3, storage=str(tmp_path) if is_stored else None, **QUICK) as here:
+        old = here.create(Buggy).object_id
+        for command in (creation(Stillborn, name="never"), upgrading(old, Stillborn, crash_slowly)):
+            index = leader_of(here)
+            future, supervisor = here.client.submit(command), here.roles[Role.REPLICA, index]._supervisor
+            until(lambda: supervisor._executor.position().method in ("Stillborn.__init__", "migrate"))  # noqa: B023
+            here.stop(Role.REPLICA, index)
+            with pytest.raises(Quarantined, match="nothing has changed"):
+                future.result(PATIENCE_S)
+            here.start(Role.REPLICA, index)
+        assert here.create(Buggy, name="never").name == "never"
+        assert call(here, old, "add") == 1
+
+
+class Picky(Buggy):
+    def add_only_in(self, pid: int) -> None:
+        self.add("" if os.getpid() == pid else "exit")
+
+
+class Tolerant(Buggy):
+    def add_only_in(self, _: int) -> None:
+        self.add()
+
+
+@SLOW
+def test_the_fixed_class_gets_the_calls_that_only_a_lost_leader_has_survived() -> None:
+    with members(replicas=3, election_timeout_s=5.0) as here:  # Later, the followers would fetch the leader's state.
+        picky, index = here.create(Picky).object_id, leader_of(here)
+        call(here, picky, "add_only_in", here.roles[Role.REPLICA, index]._supervisor._executor.pid)
+        assert [call(here, picky, "add") for _ in range(20)][-1] == 21
+        until(lambda: sum(bool(each.stopped) for each in here.directory().members) == 2)
+        here.stop(Role.REPLICA, index)
+        with pytest.raises(Quarantined, match="all answered calls are kept"):
+            call(here, picky, "add")
+        here.client.call(upgrading(picky, Tolerant))
+        assert call(here, picky, "add") == 22
 
 
 # A library changes between two starts.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -94,13 +95,14 @@ RETRY_S = 1.0
 
 
 class DelicateState:
-    """Cannot be restored while the file ``obstacle`` exists."""
+    """Cannot be restored while the file ``obstacle`` exists, except in a process that has executed its calls."""
 
     def __init__(self, obstacle: str) -> None:
         self.obstacle = obstacle
         self.count = 0
 
     def increment(self) -> int:
+        os.environ["DELICATE_HAS_RUN"] = "1"
         self.count += 1
         return self.count
 
@@ -108,12 +110,12 @@ class DelicateState:
         return {"obstacle": self.obstacle, "count": self.count}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if Path(state["obstacle"]).exists():
+        if Path(state["obstacle"]).exists() and "DELICATE_HAS_RUN" not in os.environ:
             raise ZeroDivisionError("in the way")
         self.__dict__.update(state)
 
 
-Delicate = concoord.replicated(DelicateState)
+Delicate = concoord.replicated(determinism="ignore")(DelicateState)
 
 
 def test_status_names_an_object_that_cannot_be_restored_until_it_can(
@@ -129,7 +131,6 @@ def test_status_names_an_object_that_cannot_be_restored_until_it_can(
         return concoord.status(name).replicas[follower.index]
 
     def failed_restore() -> str:
-        """The obstacle may also fail another replica's trial of a snapshot, which is reported until the restore."""
         fault = now().fault or ""
         return fault if "ZeroDivisionError: in the way (raised in " in fault else ""
 

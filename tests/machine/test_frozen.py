@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -51,7 +52,7 @@ def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
     client.park(condition, "acquire", timeout=1)
     replies = [*log.freeze(lock), client.read(lock, "locked")]
     uses: tuple[Any, ...] = (
-        calling(condition, "release"),
+        calling(condition, "notify"),
         Construct(lock, "", b""),
         calling(table, "set", 1, Handle(lock)),
     )
@@ -125,7 +126,7 @@ def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
     assert type(client.call(table, "get", "a")) is thing
 
 
-@pytest.mark.parametrize(("source", "total"), [(FIRST, 2), (SECOND, 102)], ids=["same", "new"])
+@pytest.mark.parametrize(("source", "total"), [(FIRST, 3), (SECOND, 102)], ids=["same", "new"])
 def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
     log = FreezingLog()
     client = log.open()
@@ -136,7 +137,7 @@ def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
     client.park(account, "acquire")
     client.park(account, "wait", 1)
     assert len(log.freeze(account)) == 2
-    client.upgrade(account, load(source).Account, double)
+    client.upgrade(account, load(source).Account, double, force=True)
     assert [result(reply) for reply in client.send(calling(account, "add"))] == [total]
     assert client.call(account, "share", 2) == [1, 2]
     assert len(client.send(calling(account, "release"))) == 1
@@ -193,6 +194,23 @@ def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(load: Load) ->
     second.restore(first.save().data)
     assert "ZeroDivisionError" in second.state.unreadable[bad]
     assert second.objects.instance("here", counter).getvalue() == 4
+
+
+def test_a_group_that_cannot_be_unpickled_for_a_while_is_saved_whole(load: Load, tmp_path: Path) -> None:
+    source = (
+        "import os\nclass Shy:\n n = 0\n def add(self): self.n += 1; return self.n\n def __setstate__(self, state):"
+    )
+    log, obstacle = FreezingLog(), tmp_path / "obstacle"
+    client = log.open()
+    shy = client.create(load(f"{source} assert not os.path.exists({str(obstacle)!r}); vars(self).update(state)").Shy)
+    client.call(shy, "add")
+    obstacle.touch()
+    data, (fault,) = log.machines[0].save()
+    assert "but not unpickled" in fault.cause
+    obstacle.unlink()
+    log.machines[1].restore(data)
+    log.machines[1].take_applied()
+    assert client.call(shy, "add") == 2
 
 
 def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: Load) -> None:

@@ -129,23 +129,46 @@ class EveryJobIsDoneOnce:
 
 
 class OnlyTheBugIsQuarantined:
-    """No other object is refused. The resumed one has each answered call once, and no refused call.
+    """No other object is refused, not even one that shares state with the buggy one or whose timers raise.
 
-    An answered call may be missing only if a verdict has said that one may be.
+    The resumed object, and its neighbour, have each answered call once, and no refused call. An answered call may be
+    missing only if a verdict has said that one may be. The neighbour is quarantined only while calls are kept.
     """
 
     def check(self, operations: list[Operation], watch: Watch) -> None:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
-        if others := [each for each in refused if not each.object.startswith("buggy")]:
+        keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.verdicts)
+        at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
+        if others := [each for each in refused if not each.object.startswith(at_fault)]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
-        states = [each.result for each in operations if each.object == "buggy state" and isinstance(each.result, str)]
-        kept = Tally(" ".join(states).split())
-        adds = [each for each in operations if (each.object, each.op) == ("buggy", "add")]
-        if wrong := [each for each in adds if kept[each.args[0]] > (each not in refused)]:
-            raise Broken(self, f"a call has had more effect than its caller was told: {wrong[0]}")
         is_declared = watch.is_flaky and any(each.answered_below and not each.keeps_calls for each in watch.verdicts)
-        if not is_declared and (lost := [each for each in adds if each.result is None and not kept[each.args[0]]]):
-            raise Broken(self, f"an answered call was undone in silence: {lost[0]}")
+        for name, may_lose in (("buggy", is_declared), ("neighbour", False)):
+            states = [each.result for each in operations if each.object == f"{name} state"]
+            kept = Tally(" ".join(each for each in states if isinstance(each, str)).split())
+            adds = [each for each in operations if (each.object, each.op) == (name, "add")]
+            if wrong := [each for each in adds if kept[each.args[0]] > (each not in refused)]:
+                raise Broken(self, f"a call has had more effect than its caller was told: {wrong[0]}")
+            if not may_lose and (lost := [each for each in adds if each.result is None and not kept[each.args[0]]]):
+                raise Broken(self, f"an answered call was undone in silence: {lost[0]}")
+
+
+class NoReleaseIsRefused:
+    """A release of a quarantined lock is accepted."""
+
+    def check(self, operations: list[Operation]) -> None:
+        for each in operations:
+            if each.op == "release" and each.result == Raised("Quarantined"):
+                raise Broken(self, f"a release was dropped: {each}")
+
+
+class UnpicklableIsQuarantined:
+    """An object that stores a generator ends up quarantined, so that snapshots go on."""
+
+    def check(self, operations: list[Operation]) -> None:
+        is_spoilt = any(each.op == "spoil" and each.result is None for each in operations)
+        told = [each.result for each in operations if each.object == "spoilt state"]
+        if is_spoilt and Raised("Quarantined") not in told:
+            raise Broken(self, "an object that cannot be pickled still takes calls")
 
 
 class BarrierRoundsAreComplete:

@@ -17,9 +17,11 @@ from tests.sim.final_checks import (
     Linearizable,
     MutualExclusion,
     NoFailureWithoutFaults,
+    NoReleaseIsRefused,
     NoStaleTime,
     NothingIsLeftHeld,
     OnlyTheBugIsQuarantined,
+    UnpicklableIsQuarantined,
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
@@ -137,6 +139,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     BarrierRoundsAreComplete().check(operations)
     EveryJobIsDoneOnce().check(operations)
     OnlyTheBugIsQuarantined().check(operations, cluster.watch)
+    NoReleaseIsRefused().check(operations)
+    UnpicklableIsQuarantined().check(operations)
     outcome.counts["verdicts"] = len(cluster.watch.verdicts)
     NoStaleTime().check(record)
     linearizable = Linearizable()

@@ -9,12 +9,14 @@ import msgspec
 
 from concoord_ray.errors import SessionExpired
 from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
 from concoord_ray.objects.locks import _LockRequest
 from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.intervals import Intervals
+from concoord_ray.protocol.marker import MARKER
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
@@ -516,7 +518,39 @@ def _completing(change: Any) -> Any:
     return replacing(Verdicts, "_complete", complete)
 
 
+def _stop_at_timer(*_: Any) -> None:
+    raise CannotExecute(MARKER.position().fault("raised"))
+
+
 QUARANTINES = (
+    Mutant(
+        "a crash quarantines the whole group",
+        Kind.BUGS,
+        lambda: patch("concoord_ray.machine.quarantine._costs_group", lambda _: True),
+        frozenset({"OnlyTheBugIsQuarantined"}),
+        30,
+    ),
+    Mutant(
+        "an exception in a timer counts as a crash",
+        Kind.BUGS,
+        replacing(Calls, "_timer_raised", _stop_at_timer),
+        frozenset({"OnlyTheBugIsQuarantined", "Liveness"}),
+        10,
+    ),
+    Mutant(
+        "a quarantine refuses releases",
+        Kind.BUGS,
+        replacing(ObjectTable, "gives_back", lambda *_: False),
+        frozenset({"NoReleaseIsRefused"}),
+        60,
+    ),
+    Mutant(
+        "a snapshot that fails leads to no verdict",
+        Kind.BUGS,
+        replacing(Verdicts, "report", lambda *_: None),
+        frozenset({"UnpicklableIsQuarantined", "Liveness"}),
+        20,
+    ),
     Mutant(
         "a verdict names an innocent object too",
         Kind.BUGS,

@@ -1,0 +1,271 @@
+"""What a verdict costs, and how a quarantine ends. The verdicts are made up here, so no code has to crash."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.machine.quarantine import CannotExecute
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Lock, Map, Semaphore, WorkQueue
+from concoord_ray.protocol.commands import (
+    Batch,
+    Cancel,
+    CloseSession,
+    Delete,
+    Entry,
+    FaultKind,
+    Resume,
+    Verdict,
+    decode_batch,
+    encode_message,
+)
+from concoord_ray.protocol.messages import Reply
+from tests.machine.log import Client, Handle, calling, creation, error, refused, result, upgrading
+from tests.machine.restored import AlwaysRestoredLog, comparable
+
+#: One fault that suspends an object, and one that freezes its group.
+BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], ids=["suspended", "frozen"])
+
+
+class JudgedLog(AlwaysRestoredLog):
+    def blame(self, object_id: int, *entries: Entry, method: str = "it", **more: Any) -> list[Reply]:
+        """Decide a slot with a verdict on its first entry, or on its timers if it has none."""
+        verdict = Verdict((object_id,), method, "crashed", len(self.batches), 0 if entries else -1, **more)
+        self.restore()
+        return self._carry(verdict, entries)
+
+    def replay_with_fault(self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER) -> None:
+        """Execute the log again, with a verdict that keeps the calls from the first entry of this slot on."""
+        below = len(self.batches)
+        verdict = Verdict((object_id,), "it", "crashed", slot, 0, kind, answered_below=below, keeps_calls=True)
+        self.machines = [StateMachine("here"), StateMachine("here")]
+        for machine in self.machines:
+            for batch in self.batches:
+                machine.apply_batch(machine.next_slot, decode_batch(batch), [verdict])
+            machine.take_applied()
+        self._carry(verdict, ())
+
+    def quarantined(self) -> set[int]:
+        return {each.object_id for each in self.machines[1].quarantined}
+
+    def _carry(self, verdict: Verdict, entries: tuple[Entry, ...]) -> list[Reply]:
+        batch = Batch(self.time_ns, self.time_ns, entries, verdicts=(verdict,))
+        for machine in self.machines:
+            machine.apply_batch(len(self.batches), batch, [verdict])
+        self.batches.append(encode_message(batch))
+        first, second = (machine.take_applied().replies for machine in self.machines)
+        assert comparable(first) == comparable(second)
+        return first
+
+
+@pytest.fixture
+def log() -> JudgedLog:
+    return JudgedLog()
+
+
+@pytest.fixture
+def client(log: JudgedLog) -> Client:
+    return log.open()
+
+
+class Worker:
+    def __init__(self, lock: Any = None) -> None:
+        self.lock, self.total = lock, 0
+
+    def add(self, amount: int = 1) -> int:
+        self.total += amount
+        return self.total
+
+    def add_later(self, seconds: float) -> None:
+        concoord.call_later(seconds, lambda: self.add(10))
+
+    def acquire(self) -> Any:
+        return self.lock.acquire()
+
+    def release(self) -> None:
+        self.lock.release()
+
+
+class Fixed(Worker):
+    def add(self, amount: int = 1) -> int:
+        self.total += 100 * amount
+        return self.total
+
+
+def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: Client) -> None:
+    lock, table = client.create(Lock), client.create(Map)
+    bad, good = (client.create(Worker, Handle(lock)) for _ in range(2))
+    client.call(table, "update", {"bad": Handle(bad), "good": Handle(good)})
+    client.call(lock, "acquire")
+    dropped, served = client.park(bad, "acquire"), client.park(good, "acquire")
+    replies = log.blame(bad, client.entry(calling(bad, "add")))
+    assert {each.seq: refused(each) for each in replies} == {dropped: "Quarantined", client.seq: "Quarantined"}
+    assert [each.seq for each in client.send(calling(lock, "release"))] == [served, client.seq]
+    assert (client.call(good, "add"), client.call(table, "size")) == (1, 2)
+    assert refused(client.ask(calling(table, "set", "again", Handle(bad)))) == "Quarantined"
+    client.ask(Resume(good))
+    assert log.quarantined() == {bad}
+    client.ask(Delete(bad))
+    assert log.quarantined() == set()
+
+
+@pytest.mark.parametrize("ending", ["resume", "upgrade", "delete"])
+def test_the_timers_of_a_suspended_object_wait(log: JudgedLog, client: Client, ending: str) -> None:
+    lock = client.create(Lock)
+    bad, good = (client.create(Worker, Handle(lock)) for _ in range(2))
+    for each, seconds in ((bad, 1), (good, 1), (bad, 5)):
+        client.call(each, "add_later", seconds)
+    log.blame(bad)
+    log.pass_time(2)
+    assert client.call(good, "add", 0) == 10
+    endings: dict[str, Any] = {"resume": Resume(bad), "upgrade": upgrading(bad, Fixed), "delete": Delete(bad)}
+    client.ask(endings[ending])
+    log.pass_time(1)
+    if ending == "delete":
+        assert log.machines[0].state.timers.live() == []
+    else:
+        assert client.call(bad, "add", 0) == (10 if ending == "resume" else 1000)
+
+
+def test_the_timer_of_a_deleted_object_costs_no_other(log: JudgedLog, client: Client) -> None:
+    bad = client.create(Worker, Handle(client.create(Lock)))
+    client.call(bad, "add_later", 1)
+    client.ask(Delete(bad))
+    log.blame(bad)
+    assert (log.quarantined(), log.machines[0].state.timers.live()) == (set(), [])
+
+
+def test_a_group_is_frozen_over_a_suspension_and_resumes_as_a_whole(log: JudgedLog, client: Client) -> None:
+    lock = client.create(Lock)
+    bad = client.create(Worker, Handle(lock))
+    client.call(bad, "add_later", 1)
+    log.blame(bad)
+    log.pass_time(2)
+    log.blame(bad, kind=FaultKind.PICKLING)
+    assert log.quarantined() == {lock, bad}
+    client.ask(Resume(lock))
+    log.pass_time(1)
+    assert client.call(bad, "add") == 11
+
+
+@BOTH_KINDS
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("cls", [Lock, Semaphore])
+def test_a_grant_is_given_back_during_a_quarantine(
+    log: JudgedLog, client: Client, kind: FaultKind, is_cancelled: bool, cls: type
+) -> None:
+    lock = client.create(cls)
+    client.call(lock, "acquire")
+    log.blame(lock, kind=kind)
+    result(client.ask(Cancel(client.seq) if is_cancelled else calling(lock, "release")))
+    assert refused(client.ask(calling(lock, "acquire"))) == "Quarantined"
+    client.ask(Resume(lock))
+    assert [client.call(lock, "acquire", False) for _ in range(2)] == [True, False]
+
+
+@BOTH_KINDS
+def test_an_item_that_is_done_during_a_quarantine_is_not_redelivered(log: JudgedLog, kind: FaultKind) -> None:
+    client, worker = log.open(), log.open()
+    queue = client.create(WorkQueue)
+    client.call(queue, "put", "job")
+    delivery = worker.call(queue, "receive")
+    log.blame(queue, kind=kind)
+    worker.call(queue, "ack", delivery)
+    worker.send(CloseSession())
+    client.ask(Resume(queue))
+    client.call(queue, "put", "next")
+    log.pass_time(3600)
+    assert client.call(queue, "receive").item == "next"
+    client.park(queue, "receive")
+
+
+def test_a_release_through_a_suspended_object_frees_a_shared_lock_unless_it_is_at_fault(
+    log: JudgedLog, client: Client
+) -> None:
+    lock = client.create(Lock)
+    bad = client.create(Worker, Handle(lock))
+    client.call(bad, "acquire")
+    log.blame(bad)
+    client.call(bad, "release")
+    client.ask(Resume(bad))
+    assert client.call(bad, "acquire") is True
+    replies = log.blame(bad, client.entry(calling(bad, "release")), method="Worker.release")
+    assert [refused(each) for each in (*replies, client.ask(calling(bad, "release")))] == ["Quarantined"] * 2
+    assert result(client.read(lock, "locked")) is True
+
+
+@BOTH_KINDS
+def test_an_upgrade_with_unchanged_code_leaves_a_quarantine(log: JudgedLog, client: Client, kind: FaultKind) -> None:
+    bad = client.create(Worker)
+    log.blame(bad, kind=kind)
+    assert (client.upgrade(bad, Worker), log.quarantined()) == (1, {bad})
+    assert (client.upgrade(bad, Fixed), log.quarantined()) == (2, set())
+
+
+def test_a_migration_cancels_a_timer_of_a_frozen_group(log: JudgedLog, client: Client) -> None:
+    class Ticking(Worker):
+        def start(self) -> None:
+            self.timer = concoord.call_later(1, self.add)
+
+    bad = client.create(Ticking)
+    client.call(bad, "start")
+    log.blame(bad, kind=FaultKind.HOOK)
+    client.upgrade(bad, Fixed, lambda it: it.timer.cancel())
+    log.pass_time(2)
+    assert client.call(bad, "add", 0) == 0
+
+
+# Kept calls.
+
+
+def in_cents(worker: Any) -> None:
+    worker.total *= 100
+
+
+def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> None:
+    lock = client.create(Lock)
+    bad = client.create(Worker, Handle(lock))
+    client.call(bad, "add", 1)
+    slot = len(log.batches)
+    client.call(bad, "add", 2)
+    client.upgrade(bad, Worker)
+    client.call(lock, "acquire")
+    client.call(bad, "add", 4)
+    log.replay_with_fault(bad, slot)
+    client.call(lock, "release")
+    assert (client.upgrade(bad, Worker), log.quarantined()) == (1, {lock, bad})
+    assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
+    assert (client.upgrade(bad, Fixed, in_cents), log.quarantined()) == (2, set())
+    assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
+
+
+@pytest.mark.parametrize("at_fault", ["constructor", "upgrade"])
+def test_the_fixed_class_takes_the_place_of_a_class_that_a_kept_call_brings(
+    log: JudgedLog, client: Client, at_fault: str
+) -> None:
+    class Faulty(Worker): ...
+
+    slot = len(log.batches)
+    bad = result(client.ask(creation(Faulty if at_fault == "constructor" else Worker, name="bad"))).object_id
+    if at_fault == "upgrade":
+        slot = len(log.batches)
+        client.upgrade(bad, Faulty)
+    client.call(bad, "add", 2)
+    log.replay_with_fault(bad, slot, FaultKind.CONSTRUCTOR if at_fault == "constructor" else FaultKind.OTHER)
+    client.upgrade(bad, Fixed)
+    client.upgrade(bad, Faulty)  # A worker with the old code starts.
+    assert client.call(bad, "add", 1) == 300
+
+
+def test_an_upgrade_is_refused_if_a_kept_upgrade_would_replace_it(log: JudgedLog, client: Client) -> None:
+    class Other(Worker): ...
+
+    bad, slot = client.create(Worker), len(log.batches)
+    client.call(bad, "add")
+    client.upgrade(bad, Other)
+    log.replay_with_fault(bad, slot)
+    with pytest.raises(CannotExecute, match="resume the object before"):
+        client.upgrade(bad, Fixed)
