@@ -10,6 +10,7 @@ from concoord_ray.api.decorator import upgrade as upgrade
 from concoord_ray.api.determinism import NondeterminismWarning as NondeterminismWarning
 from concoord_ray.api.ensemble import Ensemble as Ensemble
 from concoord_ray.api.ensemble import delete as delete
+from concoord_ray.api.ensemble import flush as flush
 from concoord_ray.api.ensemble import get as get
 from concoord_ray.api.ensemble import init as init
 from concoord_ray.api.ensemble import inspect as inspect
@@ -27,6 +28,7 @@ from concoord_ray.api.recovery import recover as recover
 from concoord_ray.api.shipped import MultiLock as MultiLock
 from concoord_ray.cluster.members import EnsembleStatus as EnsembleStatus
 from concoord_ray.cluster.members import MemberStatus as MemberStatus
+from concoord_ray.errors import ArchiveUnavailable as ArchiveUnavailable
 from concoord_ray.errors import CallCancelled as CallCancelled
 from concoord_ray.errors import CallTimeout as CallTimeout
 from concoord_ray.errors import ConcoordError as ConcoordError

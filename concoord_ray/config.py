@@ -57,6 +57,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: Without storage it is also the interval at which a member checks that its files are still there.
     disk_retry_s: float = 5.0
 
+    # The archive.
+    #: The URL under which the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
+    archive: str = ""
+    #: How far back the archive can restore. What is needed only for earlier times is deleted.
+    archive_retention_s: float = 7 * 24 * 3600.0
+    #: An owner that has not written to the archive for so long, and does not answer, is replaced. An idle owner writes
+    #: three times in this period.
+    archive_takeover_s: float = 30.0
+
     # Logs.
     #: The "host:port" of a ``concoord logdaemon`` to which every member also sends its log messages; empty for none.
     log_to: str = ""

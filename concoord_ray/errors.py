@@ -134,6 +134,10 @@ class StorageCorrupt(StorageError):
     """
 
 
+class ArchiveUnavailable(StorageError):
+    """The object store does not answer, or refuses a request. Nothing is lost, and a retry is safe."""
+
+
 class StorageFailed(StorageError):
     """The disk refused a write (full, failing, no permission). What was acknowledged before is safe.
 

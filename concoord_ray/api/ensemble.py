@@ -21,13 +21,18 @@ from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
 import ray
+from msgspec.structs import replace
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.cluster import actors, environment, records
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.link import LinkKind
+from concoord_ray.cluster import actors, environment, ownership, records
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
+from concoord_ray.cluster.driver_exit import watch_exit
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     await_answer,
+    await_archive,
     await_nodes,
     build,
     check_disks,
@@ -35,6 +40,7 @@ from concoord_ray.cluster.members import (
     gather_status,
     missing_nodes,
     resize,
+    stop,
 )
 from concoord_ray.cluster.records import NameRecord, Plan, Run
 from concoord_ray.cluster.restart import find_data
@@ -131,6 +137,7 @@ def init(
     acceptors: int | None = None,
     registries: int | None = None,
     storage: str | Path | None = None,
+    archive: str | None = None,
     placement: str | None = None,
     label_selector: Mapping[str, str] | None = None,
     failure_domain: str | None = None,
@@ -159,6 +166,11 @@ def init(
     node's Ray directory. These files survive the death of the members' processes, but not the end of the node. So the
     nodes of a majority of the acceptors, and of one replica, must stay up.
 
+    ``archive`` is a URL (``s3://bucket/prefix``, ``gs://``, ``az://`` or ``file://``) under which the state outlives
+    the cluster. The log gets there within two seconds, and a start on an empty cluster continues from it. If the last
+    owner did not end in order, the start waits until that has been silent for ``archive_takeover_s``, and warns of what
+    may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive cannot be read.
+
     Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
     there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
     syntax; among the matching nodes, those that are not spot instances and have no GPUs are preferred.
@@ -176,9 +188,8 @@ def init(
     """
     settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
-    return start_or_attach(
-        or_default(name), {**settings, "storage": storage, "runtime_env": runtime_env}, {}, timeout_s
-    )
+    settings.update(storage=storage, archive=archive, runtime_env=runtime_env)
+    return start_or_attach(or_default(name), settings, {}, timeout_s)
 
 
 def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
@@ -191,24 +202,53 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
-    plan = _start(name, config, given, until_s)
+    plan = None
+    while plan is None:
+        try:
+            plan = _start(name, config, given, until_s)
+        except ownership.Overtaken:
+            if time.monotonic() > until_s:
+                raise
     _await_leader(plan, until_s)
     return Ensemble(plan)
 
 
-def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan:
-    """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run."""
+def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan | None:
+    """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
+
+    If that run turns out to have given up its archive, remove it and return None.
+    """
     plan, is_ours = _find_or_propose(name, config, given, until_s)
+    if plan.config.archive:
+        watch_exit()
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
     else:
         try:
-            build(plan, until_s)
+            if is_ours and plan.after_link and records.find_view(plan) is None:
+                _build_from_archive(plan, until_s)
+            else:
+                build(plan, until_s)
         except BaseException:
             if is_ours and records.give_up(plan):  # False if another process has completed the start.
                 destroy(plan)
             raise
+    if plan.config.archive:
+        outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
+        if is_ours:
+            with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
+                ownership.await_writer(plan, until_s, outcome)
+        if (report := ownership.find_report(plan)) is not None and report.is_ending:
+            stop(plan, until_s)
+            return None
     return plan
+
+
+def _build_from_archive(plan: Plan, until_s: float) -> None:
+    chain = ownership.chain_of(plan)
+    last = chain.read(plan.after_link)
+    if (state := build(plan, until_s, chain.state(last))) is not None:
+        ownership.tell_of_start(plan, last, state)
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
@@ -238,26 +278,51 @@ def _await_leader(plan: Plan, until_s: float) -> None:
 def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
     """Return the ``Plan`` (id, secret and settings) of the named ensemble, and whether this call has registered it.
 
-    If there is no such ensemble, register a ``Plan`` in Ray's GCS. It is for a restart if the nodes' disks have data,
-    and for an empty ensemble otherwise.
+    If there is no such ensemble, register a ``Plan`` in Ray's GCS.
     """
-    size = Size(config.acceptors, config.replicas)
     while True:
         held = _await_end(name, until_s)
         if held.run is not None:
             check_agreement(held.run, given)
             return held.run.plan, False
-        lacks_nodes = missing_nodes(config, size)
-        run = find_data(config.storage, name, until_s) if config.storage else None
-        if run is not None:
-            run = for_restart(run, given)
-        elif lacks_nodes:  # The nodes that are still to come may have data.
-            await_nodes(name, config, size, until_s)
+        try:
+            run = _next_run(name, config, given, until_s)
+        except ownership.OwnedElsewhere:
+            if records.find_record(name) == held:  # Otherwise those members may be this cluster's own.
+                raise
             continue
-        else:
-            run = Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
-        if records.propose(run, held):  # Otherwise another process was faster, and the data may have changed since.
+        # If the proposal fails, another process was faster, and the data may have changed since.
+        if run is not None and records.propose(run, held):
             return run.plan, True
+
+
+def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Run | None:
+    """Return the run to start: from the nodes' disks, else from the archive, else empty. None means: look again."""
+    size, chain = Size(config.acceptors, config.replicas), Chain(config.archive, name)
+    lacks_nodes = missing_nodes(config, size)
+    last = chain.last() if config.archive else None
+    is_released = last is not None and last.kind is LinkKind.RELEASE
+    if last is not None and not is_released and ownership.members_answer(last):
+        raise ownership.OwnedElsewhere(chain, last)
+    history = "" if last is None else last.owner.history
+    run = find_data(config.storage, name, until_s, history) if config.storage and not is_released else None
+    if run is not None:
+        run = for_restart(run, given)
+        if run.has_ended and not run.plan.config.archive:
+            raise ConfigurationError(
+                f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
+                f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
+            )
+        if run.plan.config.archive != config.archive:  # The disks name an archive, which may have gone on without them.
+            return _next_run(name, run.plan.config, given, until_s)
+        return run if last is None else replace(run, plan=replace(run.plan, after_link=last.number))
+    if lacks_nodes:  # The nodes that are still to come may have data.
+        await_nodes(name, config, size, until_s)
+        return None
+    if last is None:
+        return Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
+    last = ownership.await_vacancy(chain, last, until_s)
+    return Run(ownership.plan_after(name, ownership.inherited(config, given, last), last))
 
 
 def _await_end(name: str, until_s: float) -> NameRecord:
@@ -279,23 +344,40 @@ def _await_end(name: str, until_s: float) -> NameRecord:
     return held
 
 
-def shutdown(name: str | None = None) -> None:
+def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float = 120.0) -> None:
     """Stop the ensemble. No effect if there is none.
 
-    Its state is lost, unless it has ``storage``: then the data stay on disk, and ``init`` restarts the ensemble from
-    that data. To remove the data, delete the directory ``<storage>/<name>`` on every node.
+    Its state is lost, unless it has ``storage`` or an ``archive``: then ``init`` starts it again as it was. To remove
+    the state, delete ``<storage>/<name>`` on every node, and ``<archive>/<name>``.
+
+    With an archive, this returns when the archive has the whole state, and is free for another cluster. If that cannot
+    be done within ``timeout_s``, it raises ArchiveUnavailable or QuorumLost, and nothing is lost; it is safe to repeat.
+    ``force=True`` stops the ensemble even then, **which loses what the archive lacks**.
     """
-    if not ray.is_initialized() or stand_in() is not None:
+    if not ray.is_initialized():
         return
     name = or_default(name)
-    detach(name)
     plan = records.find_plan(name)
+    if plan is None or force:
+        detach(name)
     if plan is None:
         return
-    destroy(plan)
+    if force:
+        destroy(plan)
+    else:
+        stop(plan, time.monotonic() + timeout_s)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, name, plan.rescued)
+
+
+def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
+    """Wait until the archive has all that was acknowledged before this call, to any process. Safe to repeat.
+
+    That takes a second or two. Raises ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if
+    the ensemble has no archive; OutcomeUnknown if it is stopped meanwhile.
+    """
+    await_archive(attachment_to(or_default(name)).client, timeout_s)
 
 
 def status(name: str | None = None) -> EnsembleStatus:

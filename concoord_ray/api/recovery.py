@@ -26,8 +26,9 @@ import msgspec
 import ray
 
 from concoord_ray.api.ensemble import Ensemble, check_name, or_default, status
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
+from concoord_ray.cluster.driver_exit import watch_exit
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     MemberStatus,
@@ -155,6 +156,9 @@ def recover(
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
+    if config.archive:
+        watch_exit()
+        plan = ownership.for_recovery(plan, old, until_s)
     with _naming_rescue_file(plan):
         state = _take_over(plan, old, last.saved, until_s, progress)
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."

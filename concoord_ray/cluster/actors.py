@@ -531,6 +531,14 @@ class ReplicaActor(RoleActor):
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
         return 0 if self._role is None else cast("ReplicaRole", self._role).stop_serving()
 
+    async def end_run(self) -> None:
+        """Stop serving for good, and release the archive."""
+        (await self._replica()).end_run()
+
+    async def archive_snapshot(self, slot: int) -> None:
+        """Have the archive get a snapshot with every slot below this one."""
+        (await self._replica()).archive_snapshot(slot)
+
     async def hand_over(self, index: int) -> bool:
         """Pass the leadership to the replica at ``index``, and return whether that was possible."""
         return (await self._replica()).hand_over(index)

@@ -18,23 +18,32 @@ from typing import Any
 import msgspec
 import ray
 
+from concoord_ray.client.calls import Sleeper
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import actors, environment, placement, records
-from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.cluster import actors, environment, ownership, placement, records
+from concoord_ray.cluster.attachment import attachment_to, detach
 from concoord_ray.cluster.placement import Layout, Observed, PendingResize
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.restoring import OnProgress, Restored, restored, unobserved
 from concoord_ray.config import MAX_MEMBERS, Config
-from concoord_ray.errors import CallTimeout, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.errors import (
+    ArchiveUnavailable,
+    CallTimeout,
+    ConfigurationError,
+    NoSuchObject,
+    OutcomeUnknown,
+    QuorumLost,
+    SessionExpired,
+)
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.protocol.commands import Lookup, Quarantine
+from concoord_ray.protocol.commands import Lookup, NextSlot, Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
-from concoord_ray.roles.directory import MemberReport, gateway_index
+from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
 logger = logging.getLogger(__name__)
@@ -48,6 +57,7 @@ _ROOM_TIMEOUT_S = 10.0
 _LEAVE_TIMEOUT_S = 10.0
 #: The status has a note on a slow method that takes this share of the executor's time.
 _NOTED_SHARE = 0.1
+_RELEASE_ATTEMPT_S = 5.0
 
 
 def missing_nodes(config: Config, size: Size) -> int:
@@ -128,6 +138,8 @@ def _stopped(plan: Plan) -> ConfigurationError:
 
 def _build(plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress) -> Restored | None:
     environment.learn_about_autoscaler(plan, until_s)
+    if plan.config.archive and records.find_view(plan) is not None:  # Its members serve as soon as they start.
+        ownership.claim(plan, None, ())
     reports = _first_reports(plan, until_s)
     size, members = records.find_layout(plan).size, actors.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
@@ -136,6 +148,8 @@ def _build(plan: Plan, until_s: float, saved: SavedState | None, progress: OnPro
     if view is None:
         if state is not None:
             actors.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
+        if plan.config.archive:
+            ownership.claim(plan, state, reports.values())
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
         view = records.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
         actors.announce_view(plan, members)
@@ -152,6 +166,11 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
     while records.find_view(plan) is None:
         if not records.is_active(plan):
             return
+        if time.monotonic() > until_s and plan.after_link and plan.rescued is None:
+            raise ConfigurationError(
+                f"Another process is starting the ensemble {plan.name!r} from its archive, and has not finished. If it "
+                f"has died, call concoord.shutdown({plan.name!r}), which loses nothing then, and start again."
+            )
         if time.monotonic() > until_s:
             state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
             source = ", source=..." if plan.rescued is None else ""
@@ -163,7 +182,20 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
         time.sleep(_LOOK_AGAIN_S)
 
 
-def destroy(plan: Plan, following: Plan | None = None) -> None:
+def stop(plan: Plan, until_s: float) -> None:
+    """Stop a run in order. With an archive, its members are killed only when that has the whole state.
+
+    Raises ArchiveUnavailable or QuorumLost if the archive does not get it. The run then goes on serving if the trouble
+    was known beforehand. Safe to repeat.
+    """
+    if plan.config.archive and records.is_running(plan) and records.find_view(plan) is not None:
+        outcome = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
+        ownership.await_writer(plan, until_s, outcome)
+    detach(plan.name)
+    destroy(plan, release_until_s=until_s)
+
+
+def destroy(plan: Plan, following: Plan | None = None, *, release_until_s: float | None = None) -> None:
     """Stop a run: kill its actors, and then remove its placement groups.
 
     In the opposite order, Ray would try to restart the actors for ever.
@@ -171,10 +203,20 @@ def destroy(plan: Plan, following: Plan | None = None) -> None:
     Waiting callers are told first. The gateways go last, after the processes that call through them have learned that
     the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
     name. Safe to repeat at any time: only this run of the ensemble is touched.
+
+    An archive is released, unless a run follows. If that has not succeeded by ``release_until_s``, its error is raised
+    and no member is killed. Without that time there is only a short attempt.
     """
     records.mark_ending(plan)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
+    if plan.config.archive and following is None:
+        try:
+            ownership.release(plan, release_until_s or time.monotonic() + _RELEASE_ATTEMPT_S)
+        except (ArchiveUnavailable, QuorumLost):
+            if release_until_s is not None:
+                raise
+            logger.warning("%r stops without releasing its archive, which may lack the last calls", plan.name)
     if plan.config.storage and following is None:
         actors.save_storage(plan)
     actors.delete_scratch(plan)
@@ -306,6 +348,24 @@ def await_answer(client: Client, timeout_s: float) -> None:
             raise
     except CallTimeout as error:
         raise QuorumLost(f"The ensemble {client.boot.name!r} does not answer. {error}") from error
+
+
+def await_archive(client: Client, timeout_s: float) -> None:
+    """Carry out ``flush``. It needs no Ray: the leader's reports come with the directory."""
+    until_s, name = time.monotonic() + timeout_s, client.boot.name
+    if not client.boot.config.archive:
+        raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
+    slot, sleeper = client.call(NextSlot(), readonly=True, timeout_s=timeout_s), Sleeper()
+    while (report := ownership.best_report(client.directory.members)) is None or report.next_slot < slot:
+        if report is not None and report.is_released:
+            return
+        if client.is_closed or (report is not None and report.fenced):
+            why = (report and report.fenced) or "It was stopped, or this process has left it."
+            raise OutcomeUnknown(f"The archive of {name!r} may lack what was acknowledged. {why}")
+        if time.monotonic() > until_s:
+            why = "There is no leader." if report is None else report.error or "The store is slow."
+            raise ArchiveUnavailable(f"The archive of {name!r} is still behind after {timeout_s:g} s. {why}")
+        sleeper.sleep(_LOOK_AGAIN_S / 5)
 
 
 def resize(
@@ -467,11 +527,14 @@ class EnsembleStatus:
     stays_on_head: bool = False
     #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
     nodes_kept_alive: tuple[str, ...] = ()
-    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour; and one for
-    #: each slow method that holds up other calls. Notes do not affect ``is_ready``.
+    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour; one for each
+    #: slow method that holds up other calls; and why the archive is behind. Notes do not affect ``is_ready``.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
+    #: For how many seconds the archive has lacked something that was acknowledged; 0 if it lacks nothing. None without
+    #: an archive, or without a leader.
+    archive_lag_s: float | None = None
 
     @property
     def is_ready(self) -> bool:
@@ -523,11 +586,13 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
     seen = Observed(plan.config, layout, actors.find_nodes(), reports)
     load = (furthest and furthest.load) or ExecutorLoad()
+    archive = ownership.best_report(reports.values())
+    has_ended = archive is not None and archive.is_ending
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,
         epoch=-1 if view is None else view.epoch,
-        leader=next((replica for replica in replicas if replica.is_leader), None),
+        leader=next((replica for replica in replicas if replica.is_leader and not has_ended), None),
         replicas=replicas,
         acceptors=of(Role.ACCEPTOR),
         registries=of(Role.REGISTRY),
@@ -536,12 +601,31 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
-        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
+        warnings=(
+            *placement.warnings_of(seen),
+            *_memory_warnings(reports.values()),
+            *_stalls(reports.values()),
+            *_archive_warnings(archive),
+        ),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
-        notes=(*placement.notes_of(seen), *_slow_methods(load)),
+        notes=(*placement.notes_of(seen), *_slow_methods(load), *_archive_notes(archive)),
         load=load,
+        archive_lag_s=None if archive is None else archive.lag_s,
     )
+
+
+def _archive_warnings(report: ArchiveReport | None) -> list[str]:
+    if report is None or not report.is_ending:
+        return []
+    return [report.fenced or "This run is handing its state over to the archive, and serves no calls any more."]
+
+
+def _archive_notes(report: ArchiveReport | None) -> list[str]:
+    """Return the trouble with the archive. It is no warning: readiness probes must not stop calls for a bucket."""
+    if report is None or not (report.error or report.is_late):
+        return []
+    return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
 
 
 def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:

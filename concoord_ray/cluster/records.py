@@ -72,13 +72,19 @@ class Plan(msgspec.Struct, frozen=True):
     rescued: Rescued | None = None
     #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
     replaced: tuple[str, ...] = ()
+    #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
+    #: the id, and must not take an earlier run's data for its own.
+    history: str = ""
+    #: With an archive, the number of the link that this run's claim has to follow; 0 if the archive is empty.
+    after_link: int = 0
+    #: Whether the claim may also follow later links of the same owner, because this run replaces the state.
+    is_recovery: bool = False
 
     @classmethod
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
-        return cls(
-            boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id, None, boot.replaced
-        )
+        identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
+        return cls(*identity, replaced=boot.replaced, history=boot.history)
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the arguments with which a member's process is started."""
@@ -93,6 +99,7 @@ class Plan(msgspec.Struct, frozen=True):
             self.generation,
             self.run_id,
             self.replaced,
+            self.history,
         )
 
     def actor_name(self, role: Role, index: int | str) -> str:
@@ -146,6 +153,8 @@ class Run(msgspec.Struct, frozen=True):
     view: View | None = None
     #: The latest events, newest first.
     events: tuple[LoggedEvent, ...] = ()
+    #: Whether it restarts from disks whose log ends with a last view. All that it can do is release its archive.
+    has_ended: bool = False
 
 
 class NameRecord(NamedTuple):

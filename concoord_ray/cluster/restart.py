@@ -86,6 +86,7 @@ NO_SNAPSHOT = -1
 class NodeData(msgspec.Struct, frozen=True):
     """The data of one ensemble on one node."""
 
+    #: The name of its directory: its id, or its ``Plan.history``.
     ensemble: str
     #: By index; None for an acceptor whose data are damaged, or open in another process.
     acceptors: dict[int, Votes | None]
@@ -135,10 +136,11 @@ class DiskScan(NamedTuple):
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
-def find_data(storage: str, name: str, until_s: float) -> Run | None:
+def find_data(storage: str, name: str, until_s: float, history: str = "") -> Run | None:
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
-    Return None if there are no data, or if another process has started the ensemble meanwhile.
+    Return None if there are no data, or if another process has started the ensemble meanwhile. If a ``history`` is
+    given, all other data directories are ignored.
 
     Raises ConfigurationError:
 
@@ -153,13 +155,13 @@ def find_data(storage: str, name: str, until_s: float) -> Run | None:
     seen = checked = DiskScan([], {})
     newest = -1  # The highest generation that any scan has found.
     while records.find_plan(name) is None:
-        found = _ask_nodes(storage, name)
+        found = _ask_nodes(storage, name, history=history)
         run, lack = judge(storage, name, found.finds)
         newest = max(newest, -1 if run is None else run.plan.generation)
         is_waiting = bool(found.in_use) and time.monotonic() < patient_until_s
         if run is not None and not lack and not is_waiting:
             if found != seen or checked.silent:
-                seen, checked = found, _ask_nodes(storage, name, _READING_PATIENCE_S)
+                seen, checked = found, _ask_nodes(storage, name, _READING_PATIENCE_S, history=history)
             found = checked
             run, lack = judge(storage, name, found.finds)
         for fault in sorted({*found.faults.values()} - told):
@@ -208,7 +210,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
                 f"or give another storage=."
             )
     for ensemble, manifest in manifests.items():
-        if manifest.ensemble != ensemble:
+        if manifest.ensemble != ensemble.partition(".")[0]:
             raise ConfigurationError(
                 f"{directory_of(storage, name, ensemble)} has the data of {manifest.ensemble}: give it that name "
                 f"again, or move it out of {Path(storage, name)}, on every node."
@@ -235,8 +237,11 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
         )
     size, nodes, missing = put_together([manifest.view], [each for each in finds if each[1].ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
-    plan = Plan(name, ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
-    return Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view), lack or missing
+    plan = Plan(name, manifest.ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
+    plan = plan if ensemble == manifest.ensemble else msgspec.structs.replace(plan, history=ensemble)
+    has_ended = _views([manifest.view], (data for _, data in finds if data.ensemble == ensemble))[-1].is_last
+    run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view, has_ended=has_ended)
+    return run, lack or missing
 
 
 class RestartPlan(NamedTuple):
@@ -503,12 +508,14 @@ def count_nodes(nodes: list[str]) -> int:
     return len(asked) - len(_answers(asked)[1])
 
 
-def _ask_nodes(storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None) -> DiskScan:
+def _ask_nodes(
+    storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, history: str = ""
+) -> DiskScan:
     alive = alive_nodes()
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
     answers, silent = _answers(asked, timeout_s)
     found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
-    finds = [(node, data) for node in sorted(found) for data in found[node]]
+    finds = [(node, data) for node in sorted(found) for data in found[node] if history in ("", data.ensemble)]
     able = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
         usable(finds, able), {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent}

@@ -10,11 +10,11 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
-from datetime import datetime, timezone
 from typing import TYPE_CHECKING, NamedTuple
 
 import ray
 
+from concoord_ray.archive.chain import time_text
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError
@@ -50,11 +50,6 @@ class Restored(NamedTuple):
     def end(self) -> str:
         """Where the state ends, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
         return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
-
-
-def time_text(wall_ns: int) -> str:
-    """Return a wall time as ISO 8601, in UTC."""
-    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
 
 
 def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> Restored:

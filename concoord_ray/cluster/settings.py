@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from ray.runtime_env import RuntimeEnv
 
 from concoord_ray import logs
+from concoord_ray.archive.bucket import checked_url
 from concoord_ray.cluster.records import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
@@ -23,7 +24,16 @@ from concoord_ray.net.handshake import Address
 
 _DEFAULTS = Config()
 #: Settings that may change when an ensemble starts from its data: the log's execution does not depend on them.
-_CHANGEABLE = ("placement", "label_selector", "failure_domain", "runtime_env", "registries", "log_to", "log_level")
+_CHANGEABLE: tuple[str, ...] = (
+    "placement",
+    "label_selector",
+    "failure_domain",
+    "runtime_env",
+    "registries",
+    "log_to",
+    "log_level",
+)
+_CHANGEABLE += ("archive", "archive_retention_s", "archive_takeover_s")
 _WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
 _TERM = re.compile(rf"|!?(?:{_WORD}|in\({_WORD}(?:, ?{_WORD})*\))")
@@ -81,6 +91,8 @@ def _checked(name: str, value: Any) -> Any:
     kind = type(getattr(_DEFAULTS, name))
     if name == "storage":
         return _directory(value)
+    if name == "archive" and value != "":
+        return checked_url(value)
     if name == "log_to" and value:
         return str(Address.parse(str(value), logs.DEFAULT_PORT))
     if name == "log_level" and value:
@@ -121,7 +133,9 @@ def _directory(storage: Any) -> str:
         raise ConfigurationError(f"storage={storage!r}: give the path of a directory, or '' for none.")
     storage = str(storage)
     if "://" in storage:
-        raise ConfigurationError(f"storage={storage!r}: give a directory on the disk of every node, not an address.")
+        raise ConfigurationError(
+            f"storage={storage!r}: give a directory on the disk of every node. A URL goes into archive=."
+        )
     return str(Path(storage).expanduser().absolute())
 
 
@@ -142,7 +156,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
             f"it as it is. resize() changes its size; backup() and recover(source=...) keep its state under other "
-            f"settings; concoord.shutdown({name!r}) stops it, and without storage= deletes its objects."
+            f"settings; concoord.shutdown({name!r}) stops it, and without storage= or archive= deletes its objects."
         )
 
 

@@ -20,6 +20,7 @@ to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble'
 from __future__ import annotations
 
 import fcntl
+import io
 import logging
 import os
 import re
@@ -70,7 +71,7 @@ class OtherFormat(StorageError):
     """A file is undamaged, but this version of concoord_ray does not read its format. Nothing was changed."""
 
 
-def check_format(path: Path, magic: bytes, version: int) -> None:
+def check_format(path: Path | str, magic: bytes, version: int) -> None:
     """Raise ``OtherFormat`` unless this version reads the file. The caller has verified the checksum of both fields."""
     if magic != MAGIC:
         raise OtherFormat(f"{path} was written by a development version of concoord_ray, whose data no release reads.")
@@ -315,13 +316,21 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 
     Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
     """
-    pieces = [data] if isinstance(data, bytes) else data.pieces
-    digest = _digest(pieces, _DIGEST_BYTES)
-    encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), digest))
-    preamble = _PREAMBLE.pack(MAGIC, FILE_FORMAT, len(encoded))
-    checksum = _digest((preamble, encoded), _CHECKSUM_BYTES)
     with machine_faults(path):
-        replace_file(path, _blocks((preamble, checksum, encoded, *pieces)), is_synced=is_synced)
+        replace_file(path, _blocks(file_pieces(data, ensemble=ensemble, slot=slot)), is_synced=is_synced)
+
+
+def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> list[bytes]:
+    """Return the content of a snapshot file, in pieces."""
+    pieces = [data] if isinstance(data, bytes) else data.pieces
+    encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), _digest(pieces, _DIGEST_BYTES)))
+    preamble = _PREAMBLE.pack(MAGIC, FILE_FORMAT, len(encoded))
+    return [preamble, _digest((preamble, encoded), _CHECKSUM_BYTES), encoded, *pieces]
+
+
+def parse_file(content: bytes, origin: str) -> tuple[FileHeader, bytes]:
+    """Return the header and the snapshot in a file's content, as ``read_file`` does. Errors name ``origin``."""
+    return _read(origin, io.BytesIO(content))
 
 
 def checked_target(path: str | Path) -> Path:
@@ -348,8 +357,12 @@ def read_file(path: Path) -> tuple[FileHeader, bytes]:
     it, ``StorageFailed`` if it cannot be read.
     """
     with machine_faults(path), path.open("rb") as file:
-        header = _read_header(path, file)
-        data = file.read(header.length_bytes)
+        return _read(path, file)
+
+
+def _read(path: Path | str, file: BinaryIO) -> tuple[FileHeader, bytes]:
+    header = _read_header(path, file)
+    data = file.read(header.length_bytes)
     _check_content(path, header, _digest((data,), _DIGEST_BYTES))
     return header, data
 
@@ -391,7 +404,7 @@ def is_seed(path: Path) -> bool:
     return path.name.startswith(_SEED)
 
 
-def _read_header(path: Path, file: BinaryIO) -> FileHeader:
+def _read_header(path: Path | str, file: BinaryIO) -> FileHeader:
     preamble = file.read(_PREAMBLE.size)
     if len(preamble) < _PREAMBLE.size or not preamble.upper().startswith(MAGIC):
         raise _corrupt(path, "it does not start with a snapshot header")
@@ -401,13 +414,15 @@ def _read_header(path: Path, file: BinaryIO) -> FileHeader:
         raise _corrupt(path, "its header does not match the header's checksum")
     check_format(path, magic, version)
     header = _decode(encoded)
-    length_bytes = path.stat().st_size - file.tell()
+    begin = file.tell()
+    length_bytes = file.seek(0, os.SEEK_END) - begin
+    file.seek(begin)
     if length_bytes != header.length_bytes:
         raise _corrupt(path, f"it holds {length_bytes} bytes of {header.length_bytes}")
     return header
 
 
-def _check_content(path: Path, header: FileHeader, digest: bytes) -> None:
+def _check_content(path: Path | str, header: FileHeader, digest: bytes) -> None:
     if digest != header.digest:
         raise _corrupt(path, "its content does not match the checksum")
 
@@ -587,5 +602,5 @@ def _digest(pieces: Iterable[bytes], size_bytes: int) -> bytes:
     return state.digest()
 
 
-def _corrupt(path: Path, reason: str) -> StorageCorrupt:
+def _corrupt(path: Path | str, reason: str) -> StorageCorrupt:
     return StorageCorrupt(f"{path}: {reason}. It is not used; take an older one, or a peer's.")

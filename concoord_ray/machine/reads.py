@@ -7,7 +7,16 @@ from typing import Any
 
 from concoord_ray.errors import ConfigurationError, ProtocolViolation
 from concoord_ray.machine.state import ReplicatedState
-from concoord_ray.protocol.commands import Call, Command, DescribeObject, ListObjects, ListUses, Lookup, encode_message
+from concoord_ray.protocol.commands import (
+    Call,
+    Command,
+    DescribeObject,
+    ListObjects,
+    ListUses,
+    Lookup,
+    NextSlot,
+    encode_message,
+)
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import no_such, no_such_id, refuse, value
@@ -68,6 +77,7 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
     ListObjects: _list_objects,
+    NextSlot: lambda state, _: value(state.next_slot),
     ListUses: _list_uses,
     DescribeObject: _describe,
     Call: _refuse_call,

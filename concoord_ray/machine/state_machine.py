@@ -510,8 +510,13 @@ class StateMachine:
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 
     def moved_to(self, ensemble: str) -> bytes:
-        """Return a snapshot from which another ensemble can start: this state, without view and size."""
+        """Return a snapshot from which another ensemble can start: this state, without view and size.
+
+        No process can renew a session of another ensemble, so those leases end at once.
+        """
         state = self.state
+        for session in state.sessions.values() if ensemble != state.ensemble else ():
+            session.ttl_ns = 0
         old, new = state.ensemble.encode(), ensemble.encode()
         for (
             used

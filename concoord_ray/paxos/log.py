@@ -235,6 +235,8 @@ class Truncation:
         self.durable_slot = 0
         #: The slot that the executor cannot pass. After a rollback it may be below ``applied_slot``.
         self.stopped_slot = NEVER
+        #: The slots from this one on are kept for the archive.
+        self.archive_slot = NEVER
         #: Whether this replica's state is known to be wrong.
         self.is_wrong = False
         self._index = index
@@ -341,7 +343,7 @@ class Truncation:
         for member, progress in self.progress.items():
             if member.index in view.replicas or not is_long(log_bytes, self._config):
                 applied.append(progress.applied_slot)
-        return min(*applied, self.durable_below(view))
+        return min(*applied, self.durable_below(view), self.archive_slot)
 
     def durable_below(self, view: View) -> int:
         """Return the slot below which two replicas of the view have everything on disk.

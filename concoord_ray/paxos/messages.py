@@ -67,6 +67,8 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     acceptors: tuple[Member, ...]
     replicas: tuple[int, ...]
     first_slot: int = 0
+    #: Whether the run ends with this view. Its leaders serve no client, so the state at ``first_slot`` is final.
+    is_last: bool = False
 
     def __str__(self) -> str:
         acceptors = ", ".join(str(acceptor.index) for acceptor in self.acceptors)

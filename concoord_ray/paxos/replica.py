@@ -18,6 +18,8 @@ from __future__ import annotations
 import random
 from operator import countOf
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
 from concoord_ray.paxos.election import LeaderElection, QuorumCheck, Standing
@@ -170,6 +172,8 @@ class Replica:
     ) -> None:
         self.me = me
         self.view = view
+        #: Whether the run is to end. As leader this replica then serves no client, and proposes the last view.
+        self.is_ending = view.is_last
         self.outputs = Outputs()
         self.learner = Learner()
         self._config = config
@@ -490,9 +494,14 @@ class Replica:
 
     def _reconfigure(self, now_s: float) -> None:
         """Propose a stop-sign if the membership should change and the last view change is complete."""
-        if self.leader.may_propose and self._epoch_sync.is_complete(self.view, now_s):
+        view = self.view
+        if not view.is_last and self.leader.may_propose and self._epoch_sync.is_complete(view, now_s):
             slot, log_bytes = self.leader.next_slot, self.learner.log_bytes
-            following = self.membership.following(self.view, slot, self.truncation, log_bytes, now_s)
+            following = (
+                replace(view, epoch=view.epoch + 1, first_slot=slot + 1, is_last=True)
+                if self.is_ending
+                else self.membership.following(view, slot, self.truncation, log_bytes, now_s)
+            )
             if following is not None:
                 self.leader.propose(stop_sign(following), now_s)
 
@@ -507,6 +516,7 @@ class Replica:
         self._step_down(None if was_leading else self.election.leader, BOTTOM, now_s)
         self.election.leader_ballot = BOTTOM
         self.view = view
+        self.is_ending |= view.is_last
         self.leader = self._leader_of(view)
         self._read_thrift = Thrift(view.acceptors)
         self._acceptors = frozenset(view.acceptors)

@@ -363,6 +363,10 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     unnamed: bool = False
 
 
+class NextSlot(_Command, frozen=True, array_like=True, tag=40):
+    """Read: return the first slot that is not executed. All that was acknowledged before is below it."""
+
+
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
     """End a Ray task of the entry's own session: release what it held, and cancel its calls that wait to hold more."""
 
@@ -504,6 +508,7 @@ Command = Union[
     Acknowledge,
     Lookup,
     ListObjects,
+    NextSlot,
     EndTask,
     Resize,
     Construct,

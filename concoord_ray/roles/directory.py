@@ -24,6 +24,8 @@ from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 
+_LATE_S = 10.0
+
 
 class Boot(msgspec.Struct, frozen=True):
     """The parameters with which a member starts.
@@ -43,6 +45,8 @@ class Boot(msgspec.Struct, frozen=True):
     run_id: str = ""
     #: The ids of the ensembles that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
+    #: The name of the data directories, if that is not the ensemble's id (``Plan.history``).
+    history: str = ""
 
     def __repr__(self) -> str:
         return f"<boot of {self.role} {self.index} in {self.name!r} ({self.ensemble})>"  # Without the secret.
@@ -52,7 +56,8 @@ class Boot(msgspec.Struct, frozen=True):
         from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
 
         if self.config.storage:
-            return directory_of(self.config.storage, self.name, self.ensemble) / f"{self.role}-{self.index}"
+            folder = directory_of(self.config.storage, self.name, self.history or self.ensemble)
+            return folder / f"{self.role}-{self.index}"
         if not scratch:
             raise ValueError(f"{self!r} has no directory for its data: give storage=, or HostInfo.scratch.")
         return Path(scratch, f"{self.name}-{self.run_id}", f"{self.role}-{self.index}")
@@ -97,6 +102,42 @@ class Discovery(Protocol):
         """
 
 
+class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
+    """A leader's report about the archive."""
+
+    #: The archive has every slot below ``next_slot``, and a snapshot of those below ``snapshot_slot``.
+    #: ``next_slot`` is -1 while it has no state, or that is unknown.
+    next_slot: int
+    snapshot_slot: int
+    snapshot_bytes: int
+    #: For how long it has lacked something that was executed; 0 if it lacks nothing.
+    lag_s: float
+    #: Whether this leader has written to it.
+    has_written: bool
+    #: Why the last request has failed; else empty.
+    error: str = ""
+    #: Whether the run has stopped serving for good, and whether the archive has its release.
+    is_ending: bool = False
+    is_released: bool = False
+    #: If another run has taken the archive without a release, a text that says so; else empty.
+    fenced: str = ""
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the lag is well above what is normal."""
+        return self.lag_s > _LATE_S
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the archive has a state, and this leader keeps that up to date."""
+        return self.has_written and self.next_slot >= 0 and not (self.error or self.is_late)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has nothing left to do."""
+        return self.is_released or bool(self.fenced)
+
+
 class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     """A member's report about itself."""
 
@@ -131,6 +172,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     dropped_below: int = 0
     #: Why the member's files are missing, or without ``storage=`` cannot be written. Empty while they are in order.
     data_fault: str = ""
+    #: Only of a leader with an archive.
+    archive: ArchiveReport | None = None
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -51,6 +51,8 @@ LAG = Metric("replica_lag_slots", "Decided slots that a replica has not executed
 LOG_SIZE = Metric("log_size_bytes", "Size of the log that this replica keeps.")
 LOG_LIMIT = Metric("log_limit_bytes", "Size of the log at which commands have to wait.")
 SNAPSHOT_SIZE = Metric("snapshot_size_bytes", "Size of the last snapshot that this replica took; 0 before the first.")
+ARCHIVE_LAG = Metric("archive_lag_seconds", "Age of the oldest change that the archive lacks, as the leader knows.")
+ARCHIVE_FAILING = Metric("archive_failing", "1 if the leader's last request to the archive has failed, else 0.")
 MEMORY_USED = Metric("memory_used_bytes", "Memory of the process that has this replica's objects.")
 MEMORY_LEFT = Metric("memory_left_bytes", "Memory left on this replica's node before Ray kills workers.")
 SESSIONS = Metric("sessions", "Open sessions.")
@@ -80,6 +82,7 @@ class EventKind(str, enum.Enum):
     ELECTION = "election"
     VIEW_CHANGE = "view change"
     MOVE = "move"
+    ARCHIVE = "archive"
     SESSION_EXPIRED = "session expired"
     QUARANTINE = "quarantine"
     TIMER_ERROR = "timer error"

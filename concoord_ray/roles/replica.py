@@ -34,6 +34,7 @@ from concoord_ray.protocol.commands import NOOP, Reading, Verdict
 from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.roles.archiver import Archiver
 from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
 from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import Meter
@@ -75,6 +76,7 @@ class ReplicaRole(ParticipantOwner):
         self._replies = Replies(self.participant.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
         self._supervisor: Supervisor | None = None
+        self._archiver: Archiver | None = None
         self._starting: asyncio.Task[None] | None = None
         self._coalescer = coalescer_of(asyncio.get_running_loop())
         self._flush_is_due = False
@@ -122,6 +124,8 @@ class ReplicaRole(ParticipantOwner):
         if self._supervisor is not None:
             self._supervisor.close()
             self._supervisor = None
+        if self._archiver is not None:
+            self._archiver.close()
         await self._snapshot_store.close()
         await self.participant.stop()
 
@@ -171,6 +175,16 @@ class ReplicaRole(ParticipantOwner):
         self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
 
+    def end_run(self) -> None:
+        """Stop serving for good. If this replica leads, now or later, it releases the archive (Rule A4)."""
+        if self._archiver is not None and self._service is not None:
+            self._service.end(time.monotonic())
+
+    def archive_snapshot(self, slot: int) -> None:
+        """Have the archive get a snapshot with every slot below this one, if this replica leads."""
+        if self._archiver is not None:
+            self._archiver.writer.wanted_slot = max(slot, self._archiver.writer.wanted_slot)
+
     async def _begin(self) -> None:
         config = self._config
         view = await self._discovery.view()
@@ -180,6 +194,8 @@ class ReplicaRole(ParticipantOwner):
         rng = random.Random(self.participant.me.incarnation)
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
         self._service = Service(replica, config, now_s)
+        if config.archive:
+            self._archiver = Archiver(self.participant, self._service)
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
@@ -257,6 +273,8 @@ class ReplicaRole(ParticipantOwner):
             service.flush(now_s, time.time_ns())
             self._perform()
             self._wake_for_alarm(service)
+        if self._archiver is not None:
+            self._archiver.tick(now_s)
         self._snapshot_store.tick(now_s)
         self._take_snapshot()
 
@@ -285,6 +303,7 @@ class ReplicaRole(ParticipantOwner):
             tried_slot=service.state.trials.seen_slot,
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
             data_fault=self._snapshot_store.fault,
+            archive=None if self._archiver is None else self._archiver.report,
         )
 
     def _aim(self, view: View) -> None:
@@ -389,7 +408,10 @@ class ReplicaRole(ParticipantOwner):
 
     def measure(self) -> Meter:
         """Return this member's metrics. The gauges are no longer updated once a disk fault has ended the role."""
-        return self._monitor.measure(self._service if self.participant.fault is None else None, self._memory_use())
+        meter = self._monitor.measure(self._service if self.participant.fault is None else None, self._memory_use())
+        if self._archiver is not None:
+            self._archiver.measure(meter)
+        return meter
 
     def _memory_use(self) -> MemoryUse | None:
         return None if self._supervisor is None else self._supervisor.memory_use()
@@ -440,6 +462,8 @@ class ReplicaRole(ParticipantOwner):
     def _needs_snapshot(self, service: Service) -> bool:
         if time.monotonic() < self._snapshot_not_before_s or service.state.is_wrong:
             return False
+        if self._archiver is not None and self._archiver.writer.wants_snapshot(service.applied_slot):
+            return True
         is_asked = any(slot <= service.applied_slot for slot, _ in self._snapshot_requests)
         is_due = self._snapshot_store.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
@@ -464,6 +488,8 @@ class ReplicaRole(ParticipantOwner):
             else:
                 self._snapshot_requests.append((slot, asked))
         if self._service is not None and isinstance(taken, Snapshot) and not taken.faults:
+            if self._archiver is not None:
+                self._archiver.offer(taken)
             self._monitor.snapshot_bytes = len(taken.data)
             self._service.state.made(taken, time.monotonic())
             if not self._is_trial:
@@ -492,6 +518,7 @@ class ReplicaRole(ParticipantOwner):
             self._is_alarm_next = applied.is_alarm_next
             self._wake_for_alarm(service)
             if applied.verdicts:
+                self.archive_snapshot(applied.next_slot)
                 self._snapshot_not_before_s, self._verdict_slot = 0.0, applied.next_slot
                 self._snapshot_store.schedule.want(applied.next_slot)
         for reply in reads:

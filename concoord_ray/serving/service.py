@@ -446,9 +446,14 @@ class Service:
         Returns None if there is no deadline, if that slot is proposed already, or if this replica does not lead.
         """
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self.replica.leader.is_leading:
+        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self._standing[0]:
             return None
         return (deadline_ns - self._now_ns(now_s)) / 1e9
+
+    def end(self, now_s: float) -> None:
+        """Stop serving for good. As leader, this replica proposes the last view, which stops all others too."""
+        self.replica.is_ending = True
+        self._notice_leadership(now_s)
 
     def crowded(self, client: Member) -> None:
         """Stop running the client's reads, because its connection is full."""
@@ -505,7 +510,9 @@ class Service:
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from a client or gateway."""
-        if not self.replica.leader.is_leading:
+        if self.replica.is_ending:  # Clients keep their calls for the run that follows.
+            self._tell_standing(client)
+        elif not self.replica.leader.is_leading:
             self._tell_standing(client)
             if type(message) is KeepAlive and message.session == 0:
                 self.replica.probed(now_s)
@@ -576,13 +583,13 @@ class Service:
         self.state.tick(now_s)
         self.stall.tick(now_s)
         self._notice_leadership(now_s)
-        if self.replica.is_leader and now_s >= self._leases_hold_until_s:
+        if self._standing[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
         leader = self.replica.leader
-        if not leader.is_leading:
+        if not leader.is_leading or self.replica.is_ending:
             return
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
@@ -700,15 +707,17 @@ class Service:
         replica = self.replica
         leader = replica.election.leader
         has_quorum = leader is not None or replica.has_quorum(now_s)
-        standing = (replica.is_leader, leader.index if leader is not None else None, has_quorum)
+        serves = replica.is_leader and not replica.is_ending
+        standing = (serves, None if leader is None or replica.is_ending else leader.index, has_quorum)
         if standing == self._standing:
             return
         was_leader, self._standing = self._standing[0], standing
-        if replica.is_leader and not was_leader:
+        if serves and not was_leader:
             self._stamped_ns = self._stamped_slot = -1
             self._checked_slot = self.applied_slot
             self._restart_leases(now_s)
-        elif was_leader and not replica.is_leader:
+            self._expire_leases(now_s)  # Those of a recovered state have no length, and end before the first call.
+        elif was_leader and not serves:
             self._routes.clear()
             self._backlog.clear()
             self.readings.clear()

@@ -46,7 +46,8 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
     loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
-    assert folders_of(loaded) == {"cluster", "disk", "net", "paxos", "protocol", "roles", "serving"}
+    assert folders_of(loaded) == {"archive", "cluster", "disk", "net", "paxos", "protocol", "roles", "serving"}
+    assert "obstore" not in loaded
 
 
 def test_an_executor_loads_neither_ray_nor_connections() -> None:

@@ -14,6 +14,7 @@ from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from concoord_ray.archive.chain import Chain
 from concoord_ray.classic.ticket import Ticket
 from concoord_ray.client.client import Client
 from concoord_ray.client.gateway import GatewayRole
@@ -23,6 +24,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.roles.acceptor import AcceptorRole
+from concoord_ray.roles.archiver import run_info
 from concoord_ray.roles.directory import Boot, Directory, HostInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
@@ -58,6 +60,8 @@ class Members:
             for index in range(count):
                 self.start(role, index)
         voters = tuple(self.roles[Role.ACCEPTOR, index].participant.me for index in range(acceptors))
+        if self.config.archive:
+            assert Chain(self.config.archive, name).claim(run_info(self.boot(Role.REPLICA, 0)), None)
         self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas))))
         self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")
         self.client.learn(self.directory())

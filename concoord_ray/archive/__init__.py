@@ -1,0 +1,19 @@
+"""The archive: an ensemble's snapshots and decided log in object storage, and which run owns them.
+
+``<url>/<ensemble name>/`` has snapshot files, and one **chain** of numbered **links**. A link has the next part of the
+log, names the newest snapshot, and is its owner's sign of life. The models are Litestream and SlateDB's fencing.
+
+- A1. Links are written only by put-if-absent, each under the number after the last. So the chain has no forks.
+- A2. A run writes links only after its own claim, and only while the last link is its own and is no release. A run
+  that finds another run's link is **fenced**: it stops serving for good.
+- A3. A claim follows the very link whose state the new run has restored. It fails if the owner has written since.
+- A4. A release has a snapshot of all that the run will ever execute, because the run has entered its last view.
+- A5. A snapshot is uploaded before a link names it. That snapshot, and the links from its ``first_link`` on, restore
+  the state of the link.
+- A6. Retention deletes snapshots before links. After a put, the writer checks that the previous link's snapshot is
+  still there. Otherwise a writer that was paused for long could take a deleted number for the end of the chain.
+- A7. Calls never wait for the archive. The log is kept for it up to a limit; beyond that, the chain goes on from a new
+  snapshot, and has a **gap**.
+
+Nothing here needs Ray, unpickles anything, or stores the ensemble's secret.
+"""

@@ -1,0 +1,286 @@
+"""Read, extend and shorten the chain of one archive. Every method blocks, and may raise ``ArchiveUnavailable``.
+
+Link 1,234,567 is the object ``log/000001/234/000001234567``. So three short listings find the last link, in whatever
+order a store lists its objects.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import datetime, timezone
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.link import (
+    NO_STATE,
+    ChainLink,
+    Contact,
+    LinkKind,
+    RunInfo,
+    SnapshotRef,
+    decode_link,
+    encode_link,
+)
+from concoord_ray.disk.files import file_pieces, parse_file
+from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.segments import Segment, encode_segment
+from concoord_ray.protocol.snapshots import header
+
+_LOG, _SNAPSHOTS = "log", "snapshots"
+#: The number of links that a restore downloads at once.
+_AT_ONCE = 16
+#: How many further links a search tries in place of one that is damaged or missing.
+_NEIGHBOURS = 4
+_UNDO = "Put it back, or go back to a time before it with concoord.recover(source=..., at=...)."
+
+
+class ChainEnd(NamedTuple):
+    """The last link, and whether the snapshot that it names is there."""
+
+    link: ChainLink
+    is_whole: bool
+
+
+def key_of(number: int) -> str:
+    """Return the name of a link's object."""
+    return f"{_LOG}/{number // 1_000_000:06}/{number // 1000 % 1000:03}/{number:012}"
+
+
+def time_text(wall_ns: int) -> str:
+    """Return a wall time as ISO 8601, in UTC."""
+    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+
+
+class Chain:
+    """The archive of the ensemble called ``name`` under ``url``."""
+
+    def __init__(self, url: str, name: str) -> None:
+        self.bucket = Bucket(f"{url}/{name}")
+
+    def __str__(self) -> str:
+        return self.bucket.url
+
+    # Reading.
+
+    def find(self, number: int) -> ChainLink | None:
+        """Return a link, or None if there is none. This is one request. Raises StorageCorrupt."""
+        data = self.bucket.get(key := key_of(number))
+        return None if data is None else decode_link(data, number, self.bucket.url_of(key))
+
+    def read(self, number: int) -> ChainLink:
+        """Return a link. Raises StorageCorrupt if it is missing or damaged."""
+        if (link := self.find(number)) is None:
+            raise StorageCorrupt(f"{self.bucket.url_of(key_of(number))} is missing.")
+        return link
+
+    def last(self) -> ChainLink | None:
+        """Return the last link, or None if the archive is empty. Raises StorageCorrupt."""
+        for numbers in self._folders(backwards=True):
+            if numbers:
+                try:
+                    return self.read(numbers[-1])
+                except StorageCorrupt as error:
+                    raise StorageCorrupt(f"{error} Put it back; or delete it, which loses the calls in it.") from error
+        if self.snapshot_keys():
+            raise StorageCorrupt(
+                f"{self.bucket.url_of(_LOG)} is missing, and the archive has only snapshots. Put it back. Or start "
+                f"from a copy of the newest snapshot with concoord.recover(source=...), after deleting {self}."
+            )
+        return None
+
+    def after(self, known: ChainLink) -> ChainLink:
+        """Return the last link, given a recent one. This is one request if ``known`` is still the last."""
+        following = self.find(known.number + 1)
+        if following is None:
+            return known
+        return following if self.find(following.number + 1) is None else self.last() or following
+
+    def end(self) -> ChainEnd:
+        """Return the end of a chain that has been claimed. Raises StorageCorrupt if the archive is empty."""
+        if (link := self.last()) is None:
+            raise StorageCorrupt(
+                f"{self} is empty, although this run has claimed it. It was deleted, or is not the same place on every "
+                f"node: file:// needs a file system that all nodes share."
+            )
+        return ChainEnd(replace(link, log=b""), self._is_whole(link))
+
+    def oldest(self, last: ChainLink) -> ChainLink:
+        """Return the first link whose state can be restored."""
+        first = self._first_number()
+        before = self._search(first, last.number, lambda link: link.first_link < first or link.next_slot == NO_STATE)
+        return self.read(first if before is None else min(before.number + 1, last.number))
+
+    def snapshot_keys(self) -> dict[str, int]:
+        """Return the names of the snapshots' objects, oldest first, each with its ``first_link``."""
+        names = ((name, name.partition("-")[0]) for name in self.bucket.children(_SNAPSHOTS))
+        return {f"{_SNAPSHOTS}/{name}": int(number) for name, number in names if number.isdigit()}
+
+    def state(self, link: ChainLink, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
+        """Download the state that the archive has with this link. Raises StorageCorrupt, which names the object."""
+        if link.next_slot == NO_STATE:
+            raise StorageCorrupt(
+                f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
+                f"Start on the nodes that have those data, or delete {self} to begin without them."
+            )
+        numbers = range(link.first_link, link.number + 1)
+        segments = []
+        pool = ThreadPoolExecutor(_AT_ONCE, "concoord-archive")
+        try:
+            snapshot = pool.submit(self._snapshot, link.snapshot)
+            for done, each in enumerate(pool.map(self.read, numbers), 1):
+                segments += each.segments(self.bucket.url_of(key_of(each.number)))
+                progress("Reading the archive", done, len(numbers) + 1)
+            saved = SavedState(link.owner.ensemble, snapshot.result(), config=link.owner.config)
+        except StorageCorrupt as error:
+            raise StorageCorrupt(f"The archive cannot be restored: {error} {_UNDO}") from error
+        finally:
+            pool.shutdown(cancel_futures=True)
+        progress("Reading the archive", len(numbers) + 1, len(numbers) + 1)
+        return saved.extended(segments, str(self))
+
+    def state_at(
+        self, wall_ns: int, progress: Callable[[str, int, int], None] = lambda *_: None
+    ) -> tuple[ChainLink, SavedState]:
+        """Download the state as it was at a wall time. Also return the last link before that time.
+
+        Raises ConfigurationError if the archive does not have that time, and StorageCorrupt as ``state`` does.
+        """
+        first, end = self._first_number(), self._last_number()
+        link = self._search(first, end, lambda each: each.as_of_ns <= wall_ns)
+        following = None
+        while link is not None and link.number < end and (following := self.read(link.number + 1)).as_of_ns <= wall_ns:
+            link, following = following, None  # The search has passed over a missing link.
+        if link is None or link.first_link < first or link.next_slot == NO_STATE:
+            last = self.last()
+            has = "is empty" if last is None else f"begins at {time_text(self.oldest(last).as_of_ns)}"
+            raise ConfigurationError(f"at={time_text(wall_ns)}: {self} {has}.")
+        if following is not None and following.follows_gap:
+            raise ConfigurationError(
+                f"at={time_text(wall_ns)}: {self} has a gap from {time_text(link.as_of_ns)} to "
+                f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
+            )
+        saved = self.state(link, progress)
+        if following is not None and following.owner.history == link.owner.history:
+            saved = saved.extended(following.segments(str(self)), str(self))
+        return link, saved.until(wall_ns)
+
+    # Writing.
+
+    def append(self, link: ChainLink, previous: ChainLink | None, segment: Segment | None = None) -> ChainEnd:
+        """Try to write the link after ``previous``, and return the end of the chain, which may be another's link."""
+        whole = link if segment is None else replace(link, log=encode_segment(segment))
+        is_written = self.bucket.create(key_of(link.number), encode_link(whole))
+        if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
+            return ChainEnd(link, is_whole=True)
+        return self.end()
+
+    def claim(
+        self,
+        run: RunInfo,
+        previous: ChainLink | None,
+        members: tuple[Contact, ...] = (),
+        seed: bytes = b"",
+        *,
+        is_restart: bool = False,
+    ) -> bool:
+        """Write a run's first link after ``previous`` (Rule A3), and return whether the run owns the archive now.
+
+        The run begins with the snapshot ``seed``, or from its nodes' disks (``is_restart``), or empty. Safe to repeat.
+        Raises ConfigurationError if the store does not have put-if-absent.
+        """
+        now_ns = time.time_ns()
+        link = ChainLink(1, LinkKind.CLAIM, run, now_ns, now_ns, 0, members=members)
+        if previous is not None:
+            link = replace(link, number=previous.number + 1, next_slot=previous.next_slot, snapshot=previous.snapshot)
+            link = replace(link, effort_bytes=previous.effort_bytes)
+        if is_restart:
+            link = (
+                replace(link, as_of_ns=previous.as_of_ns) if previous else replace(link, as_of_ns=0, next_slot=NO_STATE)
+            )
+        elif seed and (previous is None or previous.owner.ensemble != run.ensemble):
+            first = SnapshotRef(link.number, header(seed).next_slot, run.run_id, len(seed), now_ns, link.effort_bytes)
+            self.upload(first, seed, run.ensemble)
+            link = replace(link, next_slot=first.slot, snapshot=first, wall_ns=time.time_ns())
+        last = self.append(link, previous).link
+        if last == link and self.bucket.create(key_of(link.number), encode_link(link)):
+            raise ConfigurationError(
+                f"{self} is in a store that ignores put-if-absent (If-None-Match), so two clusters could own it at "
+                f"once. Use a store, or a release of it, that has conditional writes."
+            )
+        return last.owner.run_id == run.run_id
+
+    def upload(self, snapshot: SnapshotRef, data: bytes | ChunkedBytes, ensemble: str) -> None:
+        """Write a snapshot, in the format of a backup."""
+        self.bucket.put(snapshot.key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
+
+    def prune(self, last: ChainLink, wall_ns: float) -> None:
+        """Delete what is needed only to restore the time before ``wall_ns``."""
+        kept = self._search(self._first_number(), last.number, lambda link: link.as_of_ns <= wall_ns)
+        if kept is None or kept.first_link == 1 or not self._is_whole(kept):
+            return
+        old = [key for key, first_link in self.snapshot_keys().items() if first_link < kept.first_link]
+        self.bucket.delete([key_of(1), *old])  # Rule A6.
+        for numbers in self._folders(backwards=False):
+            self.bucket.delete([key_of(number) for number in numbers if number < kept.first_link])
+            if numbers and numbers[-1] >= kept.first_link:
+                return
+
+    def _is_whole(self, link: ChainLink) -> bool:
+        """Return whether the object is there with which a restore of this link begins."""
+        return self.bucket.exists(key_of(1) if link.snapshot is None else link.snapshot.key)
+
+    def _snapshot(self, snapshot: SnapshotRef | None) -> bytes:
+        if snapshot is None:
+            return b""
+        url, data = self.bucket.url_of(snapshot.key), self.bucket.get(snapshot.key)
+        if data is None:
+            raise StorageCorrupt(f"{url} is missing.")
+        found, content = parse_file(data, url)
+        if (found.slot, len(content)) != (snapshot.slot, snapshot.size_bytes):
+            raise StorageCorrupt(f"{url} is damaged: it holds another snapshot, of slot {found.slot}.")
+        return content
+
+    def _folders(self, *, backwards: bool) -> Iterator[list[int]]:
+        """Yield the numbers of the links, folder by folder."""
+
+        def names(prefix: str) -> list[str]:
+            return sorted(filter(str.isdigit, self.bucket.children(prefix)), reverse=backwards)
+
+        for millions in names(_LOG):
+            for thousands in names(f"{_LOG}/{millions}"):
+                yield sorted(map(int, names(f"{_LOG}/{millions}/{thousands}")))
+
+    def _last_number(self) -> int:
+        return next((numbers[-1] for numbers in self._folders(backwards=True) if numbers), 0)
+
+    def _first_number(self) -> int:
+        """Return the number below which retention has deleted the chain."""
+        return 1 if self.bucket.exists(key_of(1)) else min(self.snapshot_keys().values(), default=1)
+
+    def _search(self, low: int, high: int, is_early: Callable[[ChainLink], bool]) -> ChainLink | None:
+        """Return the last link that ``is_early``, by bisection. If links are unreadable, it may be an earlier one."""
+        found = None
+        while low <= high:
+            middle = (low + high) // 2
+            link = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
+            if link is None and middle + _NEIGHBOURS < high:  # Retention has been here.
+                low = middle + 1
+            elif link is not None and is_early(link):
+                low, found = link.number + 1, link
+            else:
+                high = middle - 1
+        return found
+
+    def _any_of(self, numbers: range) -> ChainLink | None:
+        """Return the first of these links that can be read."""
+        for number in numbers:
+            with suppress(StorageCorrupt):  # A restore that needs this link will name it.
+                return self.read(number)
+        return None

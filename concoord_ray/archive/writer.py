@@ -1,0 +1,259 @@
+"""Decide what a leader writes to the archive, and when. This does no I/O: ``roles.archiver`` makes the requests.
+
+The writer keeps no log of its own. It reads the replica's, and says from which slot on that has to be kept. So a call
+costs nothing here, and the next leader has the same log to go on from.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+
+from msgspec.structs import replace
+
+from concoord_ray.archive.link import NO_STATE, ChainLink, Contact, LinkKind, RunInfo, SnapshotRef
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import NEVER, Learner
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import decode_outline
+from concoord_ray.protocol.segments import Segment
+
+#: The time between links while the log grows, and before a request that has failed is repeated.
+_INTERVAL_S = 1.0
+_UPLOAD_RETRY_S = 3.0
+#: A link has about this much of the log at most. If more is waiting, the next link follows at once.
+_LINK_BYTES = 16 << 20
+#: So many slots, or so many links, make a snapshot of a small state due, however small they are.
+_SLOTS, _LINKS = 16384, 512
+#: The log that is kept for the archive is at most this part of the log's limit.
+_PART_OF_FULL_LOG = 4
+_SIGNS_OF_LIFE = 3
+
+
+class _Stage(enum.Enum):
+    """How far the next snapshot has come."""
+
+    NONE = enum.auto()
+    TAKING = enum.auto()
+    UPLOADING = enum.auto()
+    UPLOADED = enum.auto()
+
+
+class ChainWriter:
+    """One replica's part in writing the chain. Only the leader writes."""
+
+    def __init__(self, run: RunInfo, config: Config) -> None:
+        #: The end of the chain as far as this leadership knows it; None until it has looked.
+        self.last: ChainLink | None = None
+        #: A snapshot is due until the archive has one that has reached this slot.
+        self.wanted_slot = 0
+        #: Whether this leadership has written a link.
+        self.has_written = False
+        self._run = run
+        self._config = config
+        #: Whether the snapshot that ``last`` names is there.
+        self._is_whole = True
+        self._has_failed = False
+        #: Whether the last link was too small for all that was waiting.
+        self._has_more = False
+        self._written_at_s = self._snapshot_not_before_s = -math.inf
+        #: The next snapshot, until a link names it.
+        self._coming: SnapshotRef | None = None
+        self._stage = _Stage.NONE
+        #: The size of the log between two slots, as (first slot, next slot, bytes).
+        self._counted = (0, 0, 0)
+
+    # Ownership.
+
+    @property
+    def successor(self) -> ChainLink | None:
+        """A link of the run that has taken the archive over, if this writer has seen one (Rule A2)."""
+        return self.last if self.last is not None and self.last.owner.run_id != self._run.run_id else None
+
+    @property
+    def is_released(self) -> bool:
+        """Whether this run's release is in the archive. Only a release lets another history keep the ensemble's id."""
+        if (other := self.successor) is not None:
+            return other.owner.ensemble == self._run.ensemble and other.owner.history != self._run.history
+        return self.last is not None and self.last.kind is LinkKind.RELEASE
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this run writes nothing more."""
+        return self.successor is not None or self.is_released
+
+    @property
+    def next_slot(self) -> int:
+        """The archive can restore every slot below this one."""
+        is_ours = self.last is not None and self.successor is None
+        return self.last.next_slot if self.last is not None and is_ours and self._is_whole else NO_STATE
+
+    def follow(self) -> None:
+        """Forget the end of the chain, because another replica may lead and write."""
+        if not self.is_over:
+            self.last, self.has_written, self._has_failed = None, False, False
+            self._written_at_s = -math.inf
+        if self._stage is not _Stage.UPLOADING:
+            self._coming, self._stage = None, _Stage.NONE
+
+    # Links.
+
+    def may_look(self, now_s: float) -> bool:
+        """Return whether to look for the end of the chain now."""
+        return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
+
+    def is_link_due(self, replica: Replica, now_s: float) -> bool:
+        """Return whether to write a link now."""
+        last, since_s = self.last, now_s - self._written_at_s
+        if last is None or self.is_over:
+            return False
+        if self._has_failed:
+            return since_s >= _INTERVAL_S
+        if not self.has_written or since_s >= self._config.archive_takeover_s / _SIGNS_OF_LIFE:
+            return True
+        applied_slot, uploaded = replica.truncation.applied_slot, self._uploaded(replica)
+        if self._may_release(replica) or (uploaded is not None and (replica.is_ending or self.wanted_slot)):
+            return True
+        has_news = self._continues(replica.learner) and applied_slot > last.next_slot
+        return (since_s >= _INTERVAL_S or self._has_more) and (has_news or uploaded is not None)
+
+    def next_link(
+        self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int
+    ) -> tuple[ChainLink, Segment | None]:
+        """Return the link to write, and its log. That ends with the executed slots: nobody was told of later ones."""
+        last, log, applied_slot = self.last, replica.learner, replica.truncation.applied_slot
+        assert last is not None
+        link = ChainLink(
+            last.number + 1, LinkKind.LOG, self._run, wall_ns, last.as_of_ns, last.next_slot, last.snapshot
+        )
+        new, continues = self._uploaded(replica), self._continues(log)
+        if new is not None and not continues and new.slot >= last.next_slot:
+            link = replace(link, as_of_ns=new.wall_ns, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
+            continues = new.slot >= log.first_slot
+        page = log.page(link.next_slot, _LINK_BYTES) if continues else []
+        values = tuple([each.value for each in page if each.slot < applied_slot])
+        segment = Segment(self._run.ensemble, link.next_slot, values)
+        is_complete = continues and segment.next_slot >= applied_slot >= replica.leader.adopted_below
+        as_of_ns = max(link.as_of_ns, _wall_of(segment), wall_ns if is_complete else 0)
+        least_bytes = self._config.snapshot_log_bytes
+        effort_bytes = sum(map(len, segment.values)) + len(segment.values) * (least_bytes // _SLOTS)
+        effort_bytes += last.effort_bytes + least_bytes // _LINKS
+        link = replace(link, as_of_ns=as_of_ns, next_slot=segment.next_slot, effort_bytes=effort_bytes, members=members)
+        if new is not None and new.slot <= link.next_slot:
+            link = replace(link, snapshot=new)
+        if _has_all(replica, link) and (self._is_whole or link.snapshot is new):
+            link = replace(link, kind=LinkKind.RELEASE)
+        self._written_at_s, self._has_more = now_s, bool(segment.values) and link.next_slot < applied_slot
+        return link, segment if segment.values else None
+
+    def found(self, last: ChainLink, *, is_whole: bool, was_writing: bool) -> None:
+        """Record the end of the chain, after a look or an attempt to write."""
+        self.last, self._is_whole, self._has_failed = last, is_whole, False
+        self.has_written |= was_writing and self.successor is None
+        if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
+            self.wanted_slot = 0
+        self._drop_if_superseded()
+
+    def failed(self, now_s: float) -> None:
+        """Record that a look or an attempt to write has failed. The link may be written all the same."""
+        self._has_failed, self._written_at_s = True, now_s
+
+    def _continues(self, log: Learner) -> bool:
+        """Return whether the chain can go on with this replica's log, without a new snapshot."""
+        return self.last is not None and self._is_whole and self.last.next_slot >= log.first_slot
+
+    def _may_release(self, replica: Replica) -> bool:
+        return self.last is not None and self._is_whole and _has_all(replica, self.last)
+
+    # Snapshots.
+
+    def begin_snapshot(self, replica: Replica, now_s: float, wall_ns: int) -> None:
+        """Ask for a snapshot if one is due.
+
+        The log is not to outgrow the last snapshot, so that a restore takes time in proportion to the state.
+        """
+        last, applied_slot = self.last, replica.truncation.applied_slot
+        if last is None or self.is_over or self._has_failed or self._stage is not _Stage.NONE:
+            return
+        if now_s < self._snapshot_not_before_s or applied_slot < max(last.next_slot, replica.learner.first_slot, 1):
+            return
+        old, is_due = last.snapshot, True
+        if replica.is_ending:
+            is_due = replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
+        elif old is not None and self._continues(replica.learner):
+            has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
+            is_old = wall_ns - old.wall_ns >= self._config.archive_retention_s * 1e9 / 2
+            is_due = has_grown or is_old or old.slot < self.wanted_slot <= applied_slot
+        if is_due:
+            self._coming = SnapshotRef(last.number + 1, applied_slot, self._run.run_id, 0, wall_ns, last.effort_bytes)
+            self._stage = _Stage.TAKING
+
+    def wants_snapshot(self, applied_slot: int) -> bool:
+        """Return whether the replica is to take a snapshot now."""
+        return self._stage is _Stage.TAKING and self._coming is not None and applied_slot >= self._coming.slot
+
+    def taken(self, slot: int, size_bytes: int, wall_ns: int) -> SnapshotRef | None:
+        """Return the name under which to upload a snapshot of this slot, or None if it is not wanted."""
+        if self._coming is None or not self.wants_snapshot(slot):
+            return None
+        self._coming = replace(self._coming, slot=slot, size_bytes=size_bytes, wall_ns=wall_ns)
+        self._stage = _Stage.UPLOADING
+        return self._coming
+
+    def uploaded(self, now_s: float, *, has_failed: bool) -> None:
+        """Record the end of an upload. If it has succeeded, a link may name the snapshot (Rule A5)."""
+        self._stage = _Stage.UPLOADED
+        if has_failed:
+            self._coming, self._stage, self._snapshot_not_before_s = None, _Stage.NONE, now_s + _UPLOAD_RETRY_S
+        self._drop_if_superseded()
+
+    def _uploaded(self, replica: Replica) -> SnapshotRef | None:
+        coming = self._coming if self._stage is _Stage.UPLOADED else None
+        return coming if coming is not None and coming.slot <= replica.truncation.applied_slot else None
+
+    def _drop_if_superseded(self) -> None:
+        """Forget the uploaded snapshot if the chain names it, or names a newer one of another leader."""
+        coming, named = self._coming, self.last and self.last.snapshot
+        is_uploaded = self._stage is _Stage.UPLOADED
+        if is_uploaded and coming and named and (coming.first_link <= named.first_link or coming.slot < named.slot):
+            self._coming, self._stage = None, _Stage.NONE
+
+    # The replica's log.
+
+    def needed_slot(self, log: Learner) -> int:
+        """Return the slot from which to keep the log for the archive, within the limit of Rule A7."""
+        slot = 0 if self.last is None else self.last.next_slot
+        if self.is_over:
+            return NEVER
+        if self.last is not None and not self._continues(log):
+            slot = NEVER if self._coming is None else self._coming.slot
+        most_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
+        if log.log_bytes <= most_bytes:
+            return slot
+        first, counted, size_bytes = self._counted if self._counted[0] == slot else (slot, slot, 0)
+        self._counted = first, log.next_slot, size_bytes + log.grown_since(counted)[1]
+        return slot if self._counted[2] <= most_bytes else NEVER
+
+    def missing_since_ns(self, replica: Replica) -> int | None:
+        """Return the wall time of the oldest executed slot that the archive lacks; None if it lacks none.
+
+        The result is 0 if that time is unknown.
+        """
+        last, log = self.last, replica.learner
+        if self.is_released or self.next_slot >= replica.truncation.applied_slot:
+            return None
+        if last is None:
+            return 0
+        value = log.value_of(last.next_slot) if self._continues(log) else None
+        return (value and decode_outline(value).wall_ns) or last.as_of_ns
+
+
+def _has_all(replica: Replica, link: ChainLink) -> bool:
+    """Return whether the snapshot of a link has all that the run will ever execute (Rule A4)."""
+    snapshot, view = link.snapshot, replica.view
+    return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == link.next_slot
+
+
+def _wall_of(segment: Segment) -> int:
+    """Return the wall time of the last slot that has one, or 0."""
+    return next(filter(None, (decode_outline(value).wall_ns for value in reversed(segment.values))), 0)

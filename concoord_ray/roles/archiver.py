@@ -1,0 +1,190 @@
+"""Bring a leader's log and snapshots to the archive. ``archive.writer`` decides; this module makes the requests.
+
+Requests run in threads, and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at
+once, so that a large snapshot does not hold up the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Coroutine, Iterable
+from typing import Any
+
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
+from concoord_ray.archive.writer import ChainWriter
+from concoord_ray.disk.files import directory_of
+from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.segments import Segment
+from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport
+from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
+from concoord_ray.roles.participant import Participant
+from concoord_ray.serving.service import Service
+from concoord_ray.serving.transfer import Snapshot
+
+#: The longest time between two deletions of what is past its retention.
+_PRUNE_INTERVAL_S = 3600.0
+_LOG, _SNAPSHOT, _PRUNING, _TIDYING = "log", "snapshot", "pruning", "tidying"
+
+
+def run_info(boot: Boot) -> RunInfo:
+    """Return how the links of a run name their owner."""
+    identity = boot.run_id, boot.ensemble, boot.generation, boot.history or boot.ensemble
+    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config))
+
+
+def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
+    """Return the addresses of the replicas and registries among these members."""
+    found = {each.member: each.address for each in reports if each.member.role in (Role.REPLICA, Role.REGISTRY)}
+    return tuple(Contact(member, *address) for member, address in found.items())
+
+
+def _delete_released_data(boot: Boot) -> None:
+    """Delete the data directories of earlier runs with the same ensemble id. The archive has all of their state."""
+    for history in boot.replaced:
+        if history.partition(".")[0] == boot.ensemble:  # Members that share a disk delete the same files at once.
+            shutil.rmtree(directory_of(boot.config.storage, boot.name, history), ignore_errors=True)
+
+
+class Archiver:
+    """The archive's side of one replica."""
+
+    def __init__(self, participant: Participant, service: Service) -> None:
+        boot = participant.boot
+        #: None unless this replica leads, or knows that the run is over. Other threads may read it.
+        self.report: ArchiveReport | None = None
+        self.writer = ChainWriter(run_info(boot), boot.config)
+        self._chain = Chain(boot.config.archive, boot.name)
+        self._participant = participant
+        self._service = service
+        #: By activity: its task while it is under way, and its error if it has last failed.
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._errors: dict[str, str] = {}
+        self._prune_at_s = 0.0
+        #: When the archive was last known to lack nothing, or this replica last followed.
+        self._complete_at_ns = time.time_ns()
+        service.replica.truncation.archive_slot = 0
+        if boot.config.storage and boot.history:
+            self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
+
+    def tick(self, now_s: float) -> None:
+        """Begin the requests that are due."""
+        replica, writer, wall_ns = self._service.replica, self.writer, time.time_ns()
+        if not (replica.is_leader or writer.is_over):
+            writer.follow()
+            self.report, self._complete_at_ns = None, wall_ns
+        else:
+            if _LOG not in self._tasks and writer.may_look(now_s):
+                self._begin(_LOG, self._look())
+            elif _LOG not in self._tasks and writer.is_link_due(replica, now_s):
+                members = contacts((*self._participant.directory.members, self._participant.own_report()))
+                self._begin(_LOG, self._append(writer.last, *writer.next_link(replica, members, now_s, wall_ns)))
+            writer.begin_snapshot(replica, now_s, wall_ns)
+            if now_s >= self._prune_at_s and writer.has_written and not (replica.is_ending or _PRUNING in self._tasks):
+                self._prune(now_s, wall_ns)
+            self._update_report(wall_ns)
+        replica.truncation.archive_slot = writer.needed_slot(replica.learner)
+
+    def offer(self, snapshot: Snapshot) -> None:
+        """Upload a snapshot that the replica has taken, if the archive is waiting for one."""
+        named = self.writer.taken(snapshot.slot, len(snapshot.data), time.time_ns())
+        if named is not None:
+            self._begin(_SNAPSHOT, self._upload(named, snapshot))
+
+    def measure(self, meter: Meter) -> None:
+        """Set the archive's gauges. They are 0 on followers."""
+        report = self.report
+        meter.gauges[ARCHIVE_LAG, ""] = 0.0 if report is None else report.lag_s
+        meter.gauges[ARCHIVE_FAILING, ""] = float(report is not None and bool(report.error))
+
+    def close(self) -> None:
+        """Stop waiting for the requests that are under way."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def _begin(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
+        task = self._tasks[activity] = self._participant.fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        task.add_done_callback(lambda _: self._tasks.get(activity) is task and self._tasks.pop(activity))
+
+    async def _request(self, activity: str, *call: Any) -> Any:
+        """Return the result of a blocking call, or the error. No fault of the archive may end the replica."""
+        try:
+            result = await asyncio.to_thread(*call)
+        except Exception as error:
+            if activity not in self._errors:
+                self._log(f"{error} Calls go on, and the {activity} is tried again.")
+            self._errors[activity] = str(error)
+            return error
+        if self._errors.pop(activity, None) is not None:
+            self._log(f"the {activity} succeeds again in {self._chain}")
+        return result
+
+    async def _look(self) -> None:
+        self._ended(await self._request(_LOG, self._chain.end), None)
+
+    async def _append(self, previous: ChainLink | None, link: ChainLink, segment: Segment | None) -> None:
+        self._ended(await self._request(_LOG, self._chain.append, link, previous, segment), link)
+
+    def _ended(self, result: Any, written: ChainLink | None) -> None:
+        """Handle the end of the chain, or the error, that a request has returned."""
+        writer, now_s = self.writer, time.monotonic()
+        if isinstance(result, Exception):
+            writer.failed(now_s)
+            return
+        before = writer.last
+        writer.found(result.link, is_whole=result.is_whole, was_writing=written is not None)
+        if writer.is_over:
+            self._service.end(now_s)
+            if not writer.is_released:
+                self._log(self._fenced())
+        elif not result.is_whole:
+            self._log(f"the newest snapshot in {self._chain} has been deleted; another is being uploaded")
+        elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
+            span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
+            self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
+        if self._service.replica.is_leader or writer.is_over:
+            self._update_report(time.time_ns())
+            self._participant.tell_registries()
+
+    async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
+        ensemble = self._participant.boot.ensemble
+        result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
+        self.writer.uploaded(time.monotonic(), has_failed=isinstance(result, Exception))
+
+    def _prune(self, now_s: float, wall_ns: int) -> None:
+        retention_s = self._participant.boot.config.archive_retention_s
+        self._prune_at_s = now_s + min(_PRUNE_INTERVAL_S, retention_s / 4)
+        self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, wall_ns - retention_s * 1e9))
+
+    def _update_report(self, wall_ns: int) -> None:
+        replica, writer = self._service.replica, self.writer
+        since_ns = writer.missing_since_ns(replica)
+        if since_ns is None:
+            self._complete_at_ns = wall_ns
+        snapshot = None if writer.last is None else writer.last.snapshot
+        self.report = ArchiveReport(
+            next_slot=writer.next_slot,
+            snapshot_slot=0 if snapshot is None else snapshot.slot,
+            snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
+            lag_s=max(0.0, (wall_ns - (since_ns or self._complete_at_ns)) / 1e9),
+            has_written=writer.has_written,
+            error="" if writer.is_over else self._errors.get(_LOG) or self._errors.get(_SNAPSHOT, ""),
+            is_ending=replica.is_ending,
+            is_released=writer.is_released,
+            fenced=self._fenced(),
+        )
+
+    def _fenced(self) -> str:
+        other = self.writer.successor
+        if other is None or self.writer.is_released:
+            return ""
+        return (
+            f"Another cluster has taken over {self._chain} (run {other.owner.run_id}), so this one has stopped serving "
+            f"for good. What it had not uploaded is lost."
+        )
+
+    def _log(self, text: str) -> None:
+        log_event(EventKind.ARCHIVE, self._participant.boot.name, text)

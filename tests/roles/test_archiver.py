@@ -1,0 +1,159 @@
+"""The shipped roles with an archive in a directory. The simulator has the faults; these tests have the real files."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray import Counter
+from concoord_ray.archive import writer
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.link import ChainLink, LinkKind
+from concoord_ray.cluster.members import await_archive
+from concoord_ray.cluster.ownership import best_report, members_answer
+from concoord_ray.errors import ArchiveUnavailable, ConcoordError
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.roles import registry
+from concoord_ray.roles.directory import ArchiveReport
+from tests.machine.log import calling
+from tests.support.members import PATIENCE_S, Members, members
+
+
+class Archived:
+    """An ensemble with one counter, and its archive."""
+
+    def __init__(self, ensemble: Members, directory: Path) -> None:
+        self.ensemble, self.directory = ensemble, directory
+        self.chain = Chain(ensemble.config.archive, ensemble.name)
+        self.counter = ensemble.create(Counter).object_id
+
+    def add(self, count: int) -> None:
+        for _ in range(count):
+            self.ensemble.client.call(calling(self.counter, "increment"))
+
+    def flush(self, timeout_s: float = PATIENCE_S) -> None:
+        await_archive(self.ensemble.client, timeout_s)
+
+    def last(self) -> ChainLink:
+        return self.chain.end().link
+
+    def count_in(self, saved: SavedState) -> int:
+        machine = StateMachine(saved.ensemble)
+        if saved.snapshot:
+            machine.restore(saved.snapshot)
+        for slot, value in enumerate(saved.values, saved.first_slot):
+            machine.apply(slot, value)
+        (count,) = (each.getvalue() for _, each in machine.objects.instances(0, 1))
+        return int(count)
+
+    def count(self) -> int:
+        return self.count_in(self.chain.state(self.last()))
+
+    def await_report(self, holds: Callable[[ArchiveReport], object]) -> ArchiveReport:
+        until_s = time.monotonic() + PATIENCE_S
+        while (report := best_report(self.ensemble.directory().members)) is None or not holds(report):
+            assert time.monotonic() < until_s, report
+            time.sleep(0.01)
+        return report
+
+
+@pytest.fixture
+def archived(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Archived]:
+    monkeypatch.setattr(writer, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(writer, "_UPLOAD_RETRY_S", 0.02)
+    monkeypatch.setattr(registry, "_PUSH_INTERVAL_S", 0.02)
+    with members(archive=f"file://{tmp_path}", **getattr(request, "param", {})) as ensemble:
+        yield Archived(ensemble, tmp_path)
+
+
+def refuse(*_: object) -> None:
+    raise ArchiveUnavailable("The bucket is down.")
+
+
+def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(archived: Archived) -> None:
+    archived.add(20)
+    between_ns = time.time_ns()
+    archived.add(5)
+    archived.flush()
+    assert archived.count() == 25
+    assert archived.count_in(archived.chain.state_at(between_ns)[1]) == 20
+    secret = archived.ensemble.boot(Role.CLIENT, 0).secret
+    assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize(
+    "archived", [{"max_log_bytes": 1 << 16, "snapshot_log_bytes": 1 << 12, "truncate_slots": 8}], indirect=True
+)
+def test_calls_go_on_in_an_outage_with_a_bounded_log_and_the_gap_is_named(archived: Archived) -> None:
+    archived.flush()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", refuse)
+        archived.add(600)
+        within_ns = time.time_ns()
+        archived.add(600)  # The log would be full by now.
+        assert archived.await_report(lambda report: report.lag_s > 0).error == "The bucket is down."
+        with pytest.raises(ArchiveUnavailable, match="still behind"):
+            archived.flush(0.5)
+    archived.flush()
+    assert archived.count() == 1200
+    archived.await_report(lambda report: report.lag_s == 0 and not report.error)
+    with pytest.raises(ConcoordError, match="has a gap from"):
+        archived.chain.state_at(within_ns)
+
+
+def test_an_archive_that_is_deleted_is_written_again(archived: Archived) -> None:
+    archived.await_report(lambda report: report.snapshot_slot > 0)
+    shutil.rmtree(archived.directory / archived.ensemble.name / "snapshots")
+    archived.add(3)
+    archived.flush()
+    assert archived.count() == 3
+
+
+def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archived) -> None:
+    archived.add(10)
+
+    async def end() -> None:
+        archived.ensemble.roles[Role.REPLICA, 0].end_run()
+
+    archived.ensemble._run(end())
+    archived.await_report(lambda report: report.is_released)
+    assert archived.last().kind is LinkKind.RELEASE
+    assert (archived.count(), archived.chain.state(archived.last()).values) == (10, ())
+
+
+@pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 0.3}], indirect=True)
+def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(archived: Archived) -> None:
+    archived.flush()
+    other = replace(archived.last().owner, run_id="other", ensemble="other", history="other")
+    while not archived.chain.claim(other, archived.last()):
+        pass
+    assert "Another cluster has taken over" in archived.await_report(lambda report: report.fenced).fenced
+    with pytest.raises(ConcoordError):
+        archived.add(1)
+    until_s = time.monotonic() + PATIENCE_S
+    while not ((view := archived.ensemble.directory().newest_view()) and view.is_last):
+        assert time.monotonic() < until_s
+    assert archived.last().owner == other
+
+
+def test_members_answer_only_while_they_run_and_for_their_own_ensemble(archived: Archived) -> None:
+    archived.flush()
+    last = archived.last()
+
+    async def in_a_loop() -> bool:
+        return members_answer(last)
+
+    assert asyncio.run(in_a_loop())
+    assert not members_answer(replace(last, owner=replace(last.owner, ensemble="other")))
+    archived.ensemble.stop(Role.REPLICA, 0)
+    archived.ensemble.stop(Role.REGISTRY, 0)
+    assert not members_answer(last)
