@@ -7,6 +7,7 @@ give the same trace hash; a failing seed is a complete bug report.
     python -m tests.sim --seeds 20000 --kind protocol  consensus alone
     python -m tests.sim --seeds 20000 --kind storage   consensus on the production storage, on real files
     python -m tests.sim --seeds 20000 --kind thin      consensus on large values, over a slow network
+    python -m tests.sim --seeds 20000 --kind archive   the whole system, a bucket that fails, and a second cluster
     python -m tests.sim --seed 42 --trace              one seed, with everything that happened in it
 
 **What ships is what runs.** ``full_stack`` starts the shipped roles, whole: every member, gateway and client is a

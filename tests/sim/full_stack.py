@@ -70,7 +70,11 @@ class FullStack(Cluster[Life]):
         self.threads: dict[str, list[Thread]] = {}
         self._client_lives = 0
         self._processes: list[Process] = []
-        self._simulated = simulated({**WATCHED, participant.exit_broken: self._process_ends})
+        self._simulated = simulated(self.replacements())
+
+    def replacements(self) -> dict[Any, Any]:
+        """Return the names of production that the simulator replaces."""
+        return {**WATCHED, participant.exit_broken: self._process_ends}
 
     # Starts of processes.
 

@@ -28,6 +28,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
+from concoord_ray.archive import writer
 from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
@@ -463,6 +464,8 @@ _REPLACED: dict[Any, Any] = {
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
 _TIMES = (
+    (writer, "_INTERVAL_S", 0.15),
+    (writer, "_UPLOAD_RETRY_S", 0.3),
     (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.

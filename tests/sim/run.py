@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
+from tests.sim.archive import ArchivedStack
 from tests.sim.clock import Livelock
 from tests.sim.faults import Nemesis, Plan, make_plan, shrink
 from tests.sim.final_checks import (
@@ -60,11 +61,8 @@ class Liveness:
 def run(seed: int, kind: Kind, *, plan: Plan | None = None, full_trace: bool = False, tail_lines: int = 40) -> Outcome:
     """Simulate one seed, and judge it."""
     scenario = draw(seed, kind)
-    cluster: FullStack | ProtocolOnly = (
-        FullStack(scenario, full_trace=full_trace)
-        if kind.has_clients
-        else ProtocolOnly(scenario, full_trace=full_trace)
-    )
+    stack = ArchivedStack if kind is Kind.ARCHIVE else FullStack if kind.has_clients else ProtocolOnly
+    cluster: FullStack | ProtocolOnly = stack(scenario, full_trace=full_trace)
     hosts = [host.name for host in cluster.hosts()]
     if plan is None:
         plan = make_plan(cluster.scheduler.stream("plan"), scenario.faults, hosts, scenario.partners)
@@ -75,7 +73,11 @@ def run(seed: int, kind: Kind, *, plan: Plan | None = None, full_trace: bool = F
         nemesis.start(plan, scenario.faults.storm_s)
         cluster.world.run(scenario.faults.storm_s)
         cluster.network.calm()
-        if isinstance(cluster, FullStack):
+        if isinstance(cluster, ArchivedStack):
+            if not cluster.may_end:
+                _check_full(cluster, scenario, outcome)
+            cluster.check_archive()
+        elif isinstance(cluster, FullStack):
             _check_full(cluster, scenario, outcome)
         else:
             _check_protocol(cluster)

@@ -48,6 +48,8 @@ class Kind(Enum):
     FLAKY = "flaky"
     #: BUGS while the leader's executor alone is stopped now and then.
     STALLS = "stalls"
+    #: FULL with an archive whose bucket fails, and with runs that end in order or are taken over.
+    ARCHIVE = "archive"
 
     @property
     def has_clients(self) -> bool:
@@ -135,9 +137,23 @@ def draw(seed: int, kind: Kind) -> Scenario:
     if kind is Kind.STALLS:
         faults = replace(scenario.faults, storm_s=5.0, mean_interval_s=0.7, duration_min_s=0.4, duration_max_s=3.0)
         return replace(scenario, faults=replace(faults, stall=6.0))
+    if kind is Kind.ARCHIVE:
+        return _with_archive(scenario, rng)
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
     return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario
+
+
+def _with_archive(scenario: Scenario, rng: random.Random) -> Scenario:
+    """Add an archive. Its retention and the log's limit are often so small that both are reached in one storm."""
+    config = msgspec.structs.replace(
+        scenario.config,
+        archive="s3://simulated",
+        archive_takeover_s=0.9,
+        archive_retention_s=rng.choice((0.4, 1.0, 1000.0)),
+        max_log_bytes=rng.choice((6000, 6000, scenario.config.max_log_bytes)),
+    )
+    return replace(scenario, config=config)
 
 
 def _with_unsaved_state(scenario: Scenario) -> Scenario:

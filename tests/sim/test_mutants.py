@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.sim.archive_mutants import ARCHIVE
 from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
@@ -29,6 +30,7 @@ MUTANTS = (
     *SCRATCH,
     *STALLS,
     *LARGE_VALUES,
+    *ARCHIVE,
 )
 
 

@@ -32,6 +32,7 @@ JOBS = 2
         (Kind.BUGS, WHOLE // 4),
         (Kind.FLAKY, WHOLE // 4),
         (Kind.STALLS, WHOLE // 4),
+        (Kind.ARCHIVE, WHOLE // 2),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:

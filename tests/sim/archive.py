@@ -1,0 +1,303 @@
+"""The whole system with an archive: a bucket that fails, a second cluster that takes it over, and orderly ends.
+
+The leaders run the shipped ``Archiver`` and ``Chain``; only ``Bucket`` is replaced. The second cluster is one process,
+the **rival**, which uses the shipped chain as a start does. It reaches no member, which is the worst case.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain, key_of
+from concoord_ray.archive.link import ChainLink, LinkKind, decode_link
+from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import decode_batch
+from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
+from concoord_ray.roles.archiver import Archiver, run_info
+from tests.sim.full_stack import FullStack
+from tests.sim.host import HostState
+from tests.sim.invariants import Broken, Watch
+from tests.sim.members import ENSEMBLE, boot_of
+from tests.sim.process import Process
+from tests.sim.scenario import Scenario
+
+_RIVAL = "rival"
+_LOOK_AGAIN_S = 0.1
+
+
+class OneOwner:
+    """A link never changes. After a release comes only a claim, and a run writes nothing after another's claim."""
+
+
+class LinksAreTheLog:
+    """The segments in the archive have the decided values, and a link that skips slots says so."""
+
+
+class ArchiveIsRestorable:
+    """At every moment, the last link's snapshot and all slots after it are in the bucket."""
+
+
+class WritersKnowTheChain:
+    """A link that a leader takes for the end of the chain is a link of the chain, not one under a deleted number."""
+
+
+class ReleaseHasEverything:
+    """No command is in a slot that the release lacks, and the release has nothing to replay."""
+
+
+class FencedRunsStop:
+    """A replica that has seen another run's link serves nobody, and soon no other replica does, whoever leads."""
+
+
+class ArchiveCatchesUp:
+    """After all is healed, the archive gets every executed slot, and the release if one was asked for."""
+
+
+class Objects:
+    """The content of the bucket. Every change is checked."""
+
+    def __init__(self, watch: Watch) -> None:
+        self.content: dict[str, bytes] = {}
+        #: The links as they were first written, also those that are deleted now.
+        self.chain: list[ChainLink] = []
+        self._watch = watch
+
+    def write(self, key: str, data: bytes) -> None:
+        if key.startswith("log/"):
+            link = decode_link(data, int(key.rpartition("/")[2]), key)
+            if key in self.content:
+                raise Broken(OneOwner(), f"link {link.number} is overwritten")
+            if link.number <= len(self.chain):
+                self._watch.counts["links under deleted numbers"] += 1
+            else:
+                self._check_next(link)
+                self.chain.append(link)
+        self.content[key] = data
+        self._check_restorable()
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self._watch.counts["deleted pieces"] += sum(self.content.pop(key, None) is not None for key in keys)
+        self._check_restorable()
+
+    def _check_next(self, link: ChainLink) -> None:
+        counts = self._watch.counts
+        counts.update({f"links: {link.kind.value}": 1, "gaps": int(link.follows_gap)})
+        if not self.chain or link.kind is LinkKind.CLAIM:
+            return
+        last = self.chain[-1]
+        if last.kind is LinkKind.RELEASE or last.owner != link.owner or link.number != last.number + 1:
+            raise Broken(OneOwner(), f"link {link.number} follows a {last.kind.value} of {last.owner.run_id!r}")
+        for segment in link.segments("a link"):
+            decided = tuple(map(self._watch.slots.decided.get, range(segment.first_slot, segment.next_slot)))
+            if segment.values != decided or (segment.first_slot != last.next_slot and not link.follows_gap):
+                raise Broken(LinksAreTheLog(), f"link {link.number} has other values from slot {segment.first_slot} on")
+
+    def _check_restorable(self) -> None:
+        last = self.chain[-1] if self.chain else None
+        if last is None:
+            return
+        if last.snapshot is not None and last.snapshot.key not in self.content:
+            raise Broken(ArchiveIsRestorable(), f"link {last.number} names {last.snapshot.key}, which is not there")
+        slot = 0 if last.snapshot is None else last.snapshot.slot
+        for link in self.chain[last.first_link - 1 :]:
+            if key_of(link.number) not in self.content:
+                raise Broken(ArchiveIsRestorable(), f"link {link.number} is deleted, and link {last.number} needs it")
+            for segment in link.segments("a link"):
+                slot = max(slot, segment.next_slot) if segment.first_slot <= slot else slot
+        if slot != last.next_slot:
+            raise Broken(ArchiveIsRestorable(), f"link {last.number} restores {slot} slots, not {last.next_slot}")
+
+
+class SimulatedBucket:
+    """Stands for ``Bucket``. A request may fail before or after its effect, and a write may arrive long after that."""
+
+    def __init__(self, stack: ArchivedStack, url: str) -> None:
+        self.url = url
+        self._stack, self._objects = stack, stack.objects
+
+    def url_of(self, key: str) -> str:
+        return f"{self.url}/{key}"
+
+    def get(self, key: str) -> bytes | None:
+        self._stack.request()
+        return self._objects.content.get(key)
+
+    def exists(self, key: str) -> bool:
+        return self.get(key) is not None
+
+    def children(self, prefix: str) -> list[str]:
+        self._stack.request()
+        below = (key.removeprefix(f"{prefix}/") for key in self._objects.content if key.startswith(f"{prefix}/"))
+        return sorted({key.partition("/")[0] for key in below})
+
+    def put(self, key: str, pieces: Sequence[bytes]) -> None:
+        self._stack.request(partial(self._objects.write, key, b"".join(pieces)))
+
+    def create(self, key: str, data: bytes) -> bool:
+        def create() -> None:
+            if key not in self._objects.content:
+                self._objects.write(key, data)
+
+        is_free = key not in self._objects.content
+        self._stack.request(create)
+        return is_free and not self._stack.strikes("retried puts")  # The retry of a put finds that put's own object.
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self._stack.request(partial(self._objects.delete, keys))
+
+
+class WatchedArchiver(Archiver):
+    """Checks what a leader believes after each request."""
+
+    stack: ArchivedStack
+
+    def _ended(self, result: Any, written: ChainLink | None) -> None:
+        super()._ended(result, written)
+        last, me = self.writer.last, self._participant.me
+        if last is not None and last != replace(self.stack.objects.chain[last.number - 1], log=b""):
+            raise Broken(WritersKnowTheChain(), f"{me} goes on from a link {last.number} that is not the chain's")
+        if last is not None and last.owner.run_id == _RIVAL and self._service._standing[0]:
+            raise Broken(FencedRunsStop(), f"{me} has seen link {last.number} of the rival, and serves")
+
+
+class ArchivedStack(FullStack):
+    """A cluster with an archive. By the seed, its run goes on, ends in order, or may be taken over."""
+
+    def __init__(self, scenario: Scenario, *, full_trace: bool = False) -> None:
+        super().__init__(scenario, full_trace=full_trace)
+        WatchedArchiver.stack = self
+        self.objects = Objects(self.watch)
+        rng = self._archive_rng = self.scheduler.stream("archive")
+        storm_s = scenario.faults.storm_s
+        self._fault_probability = rng.choice((0.0, 0.03, 0.15))
+        #: A period in which the members do not reach the bucket. It may last through the checks of the calls.
+        self._outage_s = (began_s := rng.uniform(0, storm_s), began_s + rng.choice((0.0, 0.5, 1.5, 1e9)))
+        self._end_at_s = rng.uniform(storm_s / 3, storm_s) if rng.random() < 0.3 else None
+        self._has_rival = self._end_at_s is not None or rng.random() < 0.4
+        self._rival = self._new_process(self.world.host(_RIVAL), Member(Role.CLIENT, 99, 99))
+        self._is_healed = False
+
+    def replacements(self) -> dict[Any, Any]:
+        return {**super().replacements(), Bucket: partial(SimulatedBucket, self), Archiver: WatchedArchiver}
+
+    def start(self) -> None:
+        super().start()
+        Process.current, self._is_healed = self._rival, True
+        self._chain = Chain(self.scenario.config.archive, ENSEMBLE)
+        self._run = run_info(boot_of(self._rival.member, self.scenario.config))
+        assert self._chain.claim(self._run, None)
+        self._is_healed = False
+        if self._end_at_s is not None:
+            self.scheduler.after(self._end_at_s, self._ask_to_end)
+        if self._has_rival:
+            self._rival.spawn(self._take_over())
+
+    @property
+    def may_end(self) -> bool:
+        """Whether the run may stop serving, so that its calls need not be answered."""
+        return self._has_rival
+
+    # The bucket's faults.
+
+    def strikes(self, fault: str) -> bool:
+        is_storm = not self._is_healed and self.scheduler.now_s < self.scenario.faults.storm_s
+        strikes = (
+            is_storm and Process.current is not self._rival and self._archive_rng.random() < self._fault_probability
+        )
+        self.watch.counts[fault] += strikes
+        return strikes
+
+    def request(self, effect: Callable[[], None] | None = None) -> None:
+        """Carry out a request of the current process, or raise ArchiveUnavailable."""
+        is_out = self._outage_s[0] <= self.scheduler.now_s < self._outage_s[1] and Process.current is not self._rival
+        if (is_out and not self._is_healed) or self.strikes("refused requests"):
+            raise ArchiveUnavailable("no answer")
+        if effect is not None and self.strikes("late writes"):
+            self.scheduler.after(self._archive_rng.choice((0.0, 0.1, 2.0)) * self._archive_rng.random(), effect)
+            raise ArchiveUnavailable("timed out")
+        if effect is not None:
+            try:
+                effect()
+            except Broken as broken:  # The archiver would take it for a fault of the bucket.
+                Process.current.failed(broken)
+
+    # The operator and the rival.
+
+    def _ask_to_end(self) -> None:
+        """Tell the replicas again and again, as ``ownership.release`` does, until the run is in its last view."""
+        if not self.watch.epochs.views[-1].is_last:
+            self.scheduler.after(3 * _LOOK_AGAIN_S, self._ask_to_end)
+            for life in self.replicas.values():
+                if life.has_begun and self._archive_rng.random() < 0.7:
+                    life.process.call_soon(life.role.end_run)
+
+    async def _take_over(self) -> None:
+        last, since_s = self.objects.chain[-1], self._rival.time()
+        while not self._is_healed:
+            await asyncio.sleep(_LOOK_AGAIN_S)
+            if (newest := self._chain.last() or last).number != last.number:
+                last, since_s = newest, self._rival.time()
+            is_released = last.kind is LinkKind.RELEASE
+            if not is_released and not last.is_stale(self._rival.time() - since_s, self._wall_ns()):
+                continue
+            ensemble = ENSEMBLE if is_released else _RIVAL
+            seed = encode_header(SnapshotHeader(ensemble, last.next_slot))
+            await asyncio.sleep(self._archive_rng.uniform(0, 0.5))  # Its members start.
+            run = replace(self._run, run_id=_RIVAL, ensemble=ensemble, history=_RIVAL)
+            with contextlib.suppress(StorageCorrupt):  # Retention has deleted that link meanwhile.
+                if self._chain.claim(run, last, (), seed):
+                    self.watch.counts["takeovers"] += 1
+                    self._check_claim(last)
+                    self._chain.prune(self.objects.chain[-1], self._wall_ns())
+                    return
+
+    def _check_claim(self, restored: ChainLink) -> None:
+        if self.objects.chain[-2].number != restored.number:
+            raise Broken(OneOwner(), f"the rival has restored link {restored.number}, and claims after a later one")
+
+    def _wall_ns(self) -> int:
+        return int(self._rival.host.clock.wall() * 1e9)
+
+    # The end.
+
+    def check_archive(self) -> None:
+        """Heal the bucket, and check what the archive and the run come to."""
+        self._is_healed = True
+        self.world.run(1.0)  # The rival gives up, or claims.
+        for _ in range(round(self.scenario.patience_s / _LOOK_AGAIN_S)):
+            if self._is_settled():
+                break
+            self.world.run(_LOOK_AGAIN_S)
+        else:
+            checker = FencedRunsStop() if self.objects.chain[-1].owner.run_id == _RIVAL else ArchiveCatchesUp()
+            raise Broken(checker, f"the last link is {replace(self.objects.chain[-1], log=b'')}")
+        Process.current = self._rival
+        last = self.objects.chain[-1]
+        if self._chain.state(last).next_slot != last.next_slot and last.owner.run_id != _RIVAL:
+            raise Broken(ArchiveIsRestorable(), f"the restore of link {last.number} ends at another slot")
+        self.world.run(1.0)
+        for link in self.objects.chain:
+            if link.kind is LinkKind.RELEASE:
+                self._check_release(link)
+
+    def _is_settled(self) -> bool:
+        last = self.objects.chain[-1]
+        if last.owner.run_id == _RIVAL:
+            lives = [each for each in self.replicas.values() if each.host.state is HostState.UP and each.has_begun]
+            return self.watch.epochs.views[-1].is_last and all(each.replica.is_ending for each in lives)
+        if self._end_at_s is not None:
+            return last.kind is LinkKind.RELEASE
+        return any(last.next_slot >= each.replica.learner.next_slot for each in self.leaders)
+
+    def _check_release(self, link: ChainLink) -> None:
+        later = [slot for slot, value in self.watch.slots.decided.items() if decode_batch(value).entries]
+        if link.snapshot is None or link.snapshot.slot != link.next_slot or max(later, default=-1) >= link.next_slot:
+            raise Broken(ReleaseHasEverything(), f"slot {max(later)} has commands, and the release is {link.snapshot}")

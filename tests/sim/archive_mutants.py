@@ -1,0 +1,108 @@
+"""Known mistakes in writing an archive, and in ending a run. ``mutants`` says how they are used."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import PropertyMock, patch
+
+from concoord_ray.archive import writer
+from concoord_ray.archive.chain import Chain, ChainEnd, key_of
+from concoord_ray.archive.link import ChainLink
+from concoord_ray.archive.writer import ChainWriter
+from concoord_ray.paxos.messages import View
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.serving.service import Service
+from tests.sim.mutants import Mutant, replacing
+from tests.sim.scenario import Kind
+
+_append, _enter, _taken = Chain.append, Replica._enter, ChainWriter.taken
+
+
+def _trusts_its_put(self: Chain, link: ChainLink, *more: Any) -> ChainEnd:
+    with patch.object(Chain, "_is_whole", lambda *_: True):
+        return _append(self, link, *more)
+
+
+def _takes_a_taken_number_for_its_own(self: Chain, link: ChainLink, *more: Any) -> ChainEnd:
+    _append(self, link, *more)
+    return ChainEnd(link, is_whole=True)
+
+
+def _serves_in_the_last_view(self: Replica, view: View, now_s: float) -> None:
+    _enter(self, view, now_s)
+    self.is_ending = False
+
+
+def _names_before_the_upload(self: ChainWriter, *arguments: Any) -> Any:
+    named = _taken(self, *arguments)
+    if named is not None:
+        self.uploaded(0.0, has_failed=False)
+    return named
+
+
+def _prunes_by_age_alone(self: Chain, last: ChainLink, wall_ns: float) -> None:
+    if (kept := self._search(self._first_number(), last.number, lambda link: link.as_of_ns <= wall_ns)) is not None:
+        self.bucket.delete([key_of(number) for number in range(1, kept.number)])
+
+
+def _releases_at_once(replica: Replica, link: ChainLink) -> bool:
+    return replica.is_ending and link.snapshot is not None
+
+
+def _stops_alone(self: Service, now_s: float) -> None:
+    self.replica.election.is_barred = True
+    self.replica.abdicate(now_s)
+    self._notice_leadership(now_s)
+
+
+def _keeps_the_whole_log(self: ChainWriter, _: Any) -> int:
+    return 0 if self.last is None else self.last.next_slot
+
+
+def _mutant(name: str, mistake: Any, invariants: str, seeds: int, first_seed: int = 0) -> Mutant:
+    return Mutant(name, Kind.ARCHIVE, mistake, frozenset(invariants.split()), seeds, first_seed)
+
+
+ARCHIVE = (
+    _mutant(
+        "a writer ignores another run's link",
+        lambda: patch.object(ChainWriter, "successor", PropertyMock(return_value=None)),
+        "OneOwner FencedRunsStop",
+        40,
+    ),
+    _mutant(
+        "a put under a deleted number counts", replacing(Chain, "append", _trusts_its_put), "WritersKnowTheChain", 40
+    ),
+    _mutant(
+        "a number that is taken counts as written",
+        replacing(Chain, "append", _takes_a_taken_number_for_its_own),
+        "WritersKnowTheChain OneOwner",
+        20,
+    ),
+    _mutant(
+        "a link names a snapshot before its upload",
+        replacing(ChainWriter, "taken", _names_before_the_upload),
+        "ArchiveIsRestorable",
+        20,
+    ),
+    _mutant("retention goes by age alone", replacing(Chain, "prune", _prunes_by_age_alone), "ArchiveIsRestorable", 30),
+    _mutant(
+        "a release does not wait for the last view",
+        lambda: patch.object(writer, "_has_all", _releases_at_once),
+        "ReleaseHasEverything",
+        30,
+    ),
+    _mutant(
+        "a leader serves in the last view",
+        replacing(Replica, "_enter", _serves_in_the_last_view),
+        "ReleaseHasEverything FencedRunsStop ArchiveCatchesUp",
+        30,
+    ),
+    _mutant("a fenced leader only steps down", replacing(Service, "end", _stops_alone), "FencedRunsStop", 40),
+    _mutant(
+        "the log is kept for the archive without a limit",
+        replacing(ChainWriter, "needed_slot", _keeps_the_whole_log),
+        "Liveness",
+        80,
+    ),
+)
