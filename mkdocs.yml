@@ -47,6 +47,7 @@ nav:
       - reference/errors.md
   - Operate:
       - docs/running.md
+      - docs/keeping-state.md
       - docs/placement.md
       - deploy/README.md
       - deploy/kuberay/README.md

@@ -56,8 +56,9 @@ class RunInfo(msgspec.Struct, frozen=True):
 
 def numeric_settings(config: Config) -> dict[str, int | float]:
     """Return the value for ``RunInfo.settings``."""
-    defaults, values = Config(), msgspec.structs.asdict(config).items()
-    return {name: each for name, each in values if isinstance(each, (int, float)) and each != getattr(defaults, name)}
+    defaults = msgspec.structs.asdict(Config())
+    values = ((name, getattr(config, name)) for name in defaults)
+    return {name: each for name, each in values if isinstance(each, (int, float)) and each != defaults[name]}
 
 
 class SnapshotRef(msgspec.Struct, frozen=True):

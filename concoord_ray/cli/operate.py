@@ -105,6 +105,9 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "there; by default the data last only as long as the nodes run",
     )
     parser.add_argument(
+        "--archive", metavar="URL", help="keep the state in object storage, and continue from what is there: s3://, ..."
+    )
+    parser.add_argument(
         "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
     )
     parser.add_argument(
@@ -134,7 +137,8 @@ def _init(options: argparse.Namespace) -> int:
     print(
         f"Ensemble {started.name!r} runs: acceptors {config.acceptors}, replicas {config.replicas}, "
         f"registries {config.registries}, placement {config.placement}"
-        f"{f', storage {config.storage}' if config.storage else ''}."
+        f"{f', storage {config.storage}' if config.storage else ''}"
+        f"{f', archive {config.archive}' if config.archive else ''}."
     )
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
     while (status := started.status()).warnings and time.monotonic() < until_s:
@@ -241,6 +245,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields["warnings"] = list(status.warnings)
     fields["stays_on_head"] = status.stays_on_head
     fields["nodes_kept_alive"] = list(status.nodes_kept_alive)
+    fields["archive_lag_s"] = status.archive_lag_s
     fields["notes"] = list(status.notes)
     fields["load"] = msgspec.to_builtins(status.load)
     fields["problem"] = problem_of(status) or None
@@ -262,6 +267,8 @@ def status_as_text(status: EnsembleStatus) -> str:
         )
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
+    if status.archive_lag_s is not None:
+        lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
     if (load := status.load).methods:
         shares = ", ".join(f"{printable(each.method)} {each.share:.0%}" for each in load.methods)
         lines.append(f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}.")
@@ -708,11 +715,13 @@ def _add_shutdown(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser = subparsers.add_parser(
         "shutdown",
         parents=[anywhere],
-        help="stop an ensemble, and forget its objects unless it has storage",
+        help="stop an ensemble, and forget its objects unless it has storage or an archive",
         description="Stop an ensemble. The Ray cluster goes on. With storage its data stay on the disks, and 'concoord "
-        "init' with the same --storage starts it again; without, all of its objects are forgotten.",
+        "init' with the same --storage starts it again. With an archive, any cluster can start it again. Without "
+        "either, all of its objects are forgotten.",
     )
     parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
+    parser.add_argument("--force", action="store_true", help="stop even if the archive cannot be brought up to date")
     parser.set_defaults(run=_shutdown)
 
 
@@ -720,7 +729,7 @@ def _shutdown(options: argparse.Namespace) -> int:
     """Stop the ensemble."""
     connect(options.address)
     existing_plan(options.name)
-    ensemble.shutdown(options.name)
+    ensemble.shutdown(options.name, force=options.force)
     print(f"Ensemble {options.name!r} is stopped.")
     return 0
 

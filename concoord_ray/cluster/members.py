@@ -601,12 +601,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
-        warnings=(
-            *placement.warnings_of(seen),
-            *_memory_warnings(reports.values()),
-            *_stalls(reports.values()),
-            *_archive_warnings(archive),
-        ),
+        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
         notes=(*placement.notes_of(seen), *_slow_methods(load), *_archive_notes(archive)),
@@ -615,14 +610,10 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     )
 
 
-def _archive_warnings(report: ArchiveReport | None) -> list[str]:
-    if report is None or not report.is_ending:
-        return []
-    return [report.fenced or "This run is handing its state over to the archive, and serves no calls any more."]
-
-
 def _archive_notes(report: ArchiveReport | None) -> list[str]:
     """Return the trouble with the archive. It is no warning: readiness probes must not stop calls for a bucket."""
+    if report is not None and report.is_ending:
+        return [report.fenced or f"This run serves no more calls: it hands over to the archive. {report.error}".strip()]
     if report is None or not (report.error or report.is_late):
         return []
     return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]

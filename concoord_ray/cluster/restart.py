@@ -239,7 +239,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, manifest.ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
     plan = plan if ensemble == manifest.ensemble else msgspec.structs.replace(plan, history=ensemble)
-    has_ended = _views([manifest.view], (data for _, data in finds if data.ensemble == ensemble))[-1].is_last
+    has_ended = _views([manifest.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
     run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view, has_ended=has_ended)
     return run, lack or missing
 

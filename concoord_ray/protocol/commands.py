@@ -363,7 +363,7 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     unnamed: bool = False
 
 
-class NextSlot(_Command, frozen=True, array_like=True, tag=40):
+class NextSlot(_Command, frozen=True, array_like=True, tag=47):
     """Read: return the first slot that is not executed. All that was acknowledged before is below it."""
 
 

@@ -107,6 +107,14 @@ groups:
           summary: "Clients of ensemble {{ $labels.ensemble }} keep losing their sessions, and so their locks."
           description: "`concoord web` names the latest. They hang or are cut off for longer than session_ttl_s."
 
+      - alert: ConcoordArchiveBehind
+        expr: max by (ensemble) (ray_concoord_archive_lag_seconds) > 10 or max by (ensemble) (ray_concoord_archive_failing) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of ensemble {{ $labels.ensemble }} is behind, or cannot be written. Calls go on."
+          description: "Run `concoord status`, which has the store's error. Do not delete the cluster until it has caught up."
+
       - alert: ConcoordObjectQuarantined
         expr: max by (ensemble) (ray_concoord_quarantined_objects) > 0
         for: 1m

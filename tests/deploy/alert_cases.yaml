@@ -118,6 +118,15 @@ tests:
         exp_samples: [{labels: '{alertname="ConcoordSessionsExpiring",ensemble="e"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'ray_concoord_archive_lag_seconds{ensemble="e"}', values: 1x30 60+60x30}
+      - {series: 'ray_concoord_archive_failing{ensemble="e"}', values: 0x40 1x20}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordArchiveBehind",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'ray_concoord_quarantined_objects{ensemble="e"}', values: 0x30 1x30}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 30m}

@@ -75,7 +75,7 @@ def scrape() -> None:
     Host(1).start_ray("--head --num-cpus=0 --include-dashboard=false --metrics-export-port=8080")
     ray.init(address="auto", log_to_driver=False)
     start_prometheus()
-    concoord.init(storage=str(OWN / "data"), timeout_s=PATIENCE_S)
+    concoord.init(storage=str(OWN / "data"), archive=f"file://{OWN}/archive", timeout_s=PATIENCE_S)
     semaphore = concoord.Semaphore.remote(1)
     panels = json.loads((FILES / "dashboard.json").read_text())["panels"]
     unanswered = {target["expr"] for panel in panels for target in panel["targets"]} | SERIES

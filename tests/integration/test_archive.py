@@ -83,7 +83,7 @@ class Clusters:
 
     def start(self, script: str, *, is_warned: bool, address: str = "local", **settings: Any) -> Driver:
         settings = {**_SMALL, "archive": self._url, **settings}
-        values = {"address": address, "settings": settings, "outage_s": _OUTAGE_S}
+        values: dict[str, Any] = {"address": address, "settings": settings, "outage_s": _OUTAGE_S}
         driver = self._drivers.start(_RAY + _WORK + script, connect=False, **values)
         count, token = map(int, said(driver))
         assert count == self._count + 1
