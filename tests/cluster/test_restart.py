@@ -146,7 +146,7 @@ class Scans:
         self.readings = 0
         self._read: Finds = []
 
-    def ask(self, storage: str, name: str, patience_s: float = 0.0) -> DiskScan:
+    def ask(self, storage: str, name: str, patience_s: float = 0.0, history: str = "") -> DiskScan:
         if patience_s:
             self.readings += 1
             return DiskScan(self._read, {})

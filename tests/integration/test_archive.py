@@ -56,7 +56,7 @@ def until(holds):
 concoord.init(timeout_s=200, **settings)
 tally = Tally.options(name="tally", get_if_exists=True).remote()
 lock = concoord.Lock.options(name="lock", get_if_exists=True).remote()
-say(tally.add(), lock.acquire_token(blocking=False))
+say(tally.add(), lock.acquire_fenced(blocking=False))
 """
 _LAST_CALLS = "say([tally.add() for _ in range(100)][-1])\n"
 _OUTAGE = """

@@ -36,7 +36,7 @@ def cannot_be_placed() -> None:
 def durable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the disks have the data of an ensemble of three acceptors and three replicas."""
 
-    def ask(*_: Any) -> DiskScan:
+    def ask(*_: Any, **__: Any) -> DiskScan:
         cluster.reach("scan")
         return DiskScan([], {})
 
