@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import ray
+from ray.exceptions import WorkerCrashedError
 
 import concoord_ray as concoord
 from concoord_ray.testing import Faults
@@ -99,10 +100,15 @@ def test_a_thousand_items_are_each_acknowledged_once_or_dead(own_ensemble: MakeE
 
 
 @pytest.mark.usefixtures("ensemble")
-def test_deliveries_pass_between_processes_and_come_back_from_failed_tasks() -> None:
+def test_deliveries_pass_between_processes_and_come_back_from_failed_and_killed_tasks() -> None:
     @ray.remote(max_retries=0)
     def fail(jobs: Any) -> None:
         raise RuntimeError(jobs.receive().item)
+
+    @ray.remote(max_retries=0)
+    def die(jobs: Any) -> None:
+        with jobs.processing():
+            os.kill(os.getpid(), signal.SIGKILL)
 
     @ray.remote
     def finish(jobs: Any, delivery: concoord.Delivery[str]) -> tuple[str, bool]:
@@ -116,8 +122,10 @@ def test_deliveries_pass_between_processes_and_come_back_from_failed_tasks() -> 
     jobs.put("job")
     with pytest.raises(RuntimeError, match="job"):
         ray.get(fail.remote(jobs), timeout=WAIT_S)
+    with pytest.raises(WorkerCrashedError):
+        ray.get(die.remote(jobs), timeout=WAIT_S)
     delivery = jobs.receive.remote()
-    assert ray.get(delivery, timeout=WAIT_S).attempt == 2
+    assert ray.get(delivery, timeout=WAIT_S).attempt == 3
     assert ray.get(finish.remote(jobs, delivery), timeout=WAIT_S) == ("job", True)
     assert ray.get(jobs.ack.remote(delivery), timeout=WAIT_S) is False
     jobs.join.options(timeout=WAIT_S)()

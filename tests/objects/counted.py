@@ -60,6 +60,12 @@ class Signals:
     def release(self, n: int = 1) -> None:
         self._semaphore.release(n=n)
 
+    @blocking
+    def pass_on(self) -> None:
+        """Acquire a signal if there is one, and release one. Cancelling the call undoes only the acquire."""
+        self._semaphore.acquire(blocking=False)
+        self._semaphore.release()
+
     @readonly
     def is_exact(self) -> bool:
         return self._semaphore.is_exact

@@ -231,7 +231,12 @@ class GrantScripts(Scripts):
         yield self._call(name, "jobs", "receive_many", 1000, 0)
 
     def _send_signal(self, name: str) -> Script:
-        yield self._call(name, "signals", "release", self._rng.choice((1, 1, 2)))
+        """Release permits. A thread may also cancel a grant after a release was matched to it."""
+        n = self._rng.choice((1, 1, 2))
+        yield self._call(name, "signals", "release", n)
+        if n == 2:
+            command = Call(self._ids["signals"], "pass_on", self._new_process(name), b"")
+            yield Ask(name, "signals", "pass_on", (), command, cancel_after_s=0.0005)
 
     def _await_signal(self, name: str) -> Script:
         """Acquire permits without releasing them."""
