@@ -200,7 +200,8 @@ def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
         has_gateway=rng.random() < 0.5,
         threads=rng.choice((2, 3)),
         think_max_s=rng.choice((0.1, 0.3, 0.6)),
-        slow_execute_probability=rng.choice((0.0, 0.0, 0.02, 0.1)),
+        # An executor that falls behind the others is a fault: its replica gives up the leadership.
+        slow_execute_probability=rng.choice((0.0, 0.0, 0.02, 0.1)) * (not calm),
         spares=spares,
         window_bytes=rng.choice((1 << 10, 16 << 10, 64 << 10)),
     )
