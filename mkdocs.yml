@@ -31,6 +31,7 @@ plugins:
 not_in_nav: /examples/
 nav:
   - Home: README.md
+  - docs/tutorial.md
   - Use:
       - docs/from-ray.md
       - docs/objects.md
