@@ -84,7 +84,7 @@ class CallTimeout(ConcoordError, TimeoutError):
 class IdempotencyError(ConcoordError):
     """The idempotency key was used for another method or other arguments, or the method cannot have a key.
 
-    A retry fails in the same way. The call was not executed, unless the message says that its method began to wait.
+    A retry fails in the same way. The call was not executed, unless the message says that its changes remain.
     """
 
 

@@ -11,7 +11,8 @@ import functools
 from inspect import Parameter, Signature
 from typing import Any
 
-from concoord_ray.pickling.digest import exact_digest
+from concoord_ray.errors import IdempotencyError
+from concoord_ray.pickling.digest import TooTangled, exact_digest
 from concoord_ray.pickling.values import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
 from concoord_ray.runtime.methods import key_refusal
@@ -34,6 +35,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
     """Return the ``CallKey`` for a call of an object's method.
 
     It does not matter whether an argument is given by position or by name, nor whether a plain default is spelled out.
+    Raises IdempotencyError if the arguments have no fingerprint.
     """
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
@@ -43,7 +45,13 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
             arguments = {
                 name: each for name, each in bound.items() if not _is_default(each, signature.parameters[name])
             }
-    return CallKey(str.__str__(key), exact_digest(arguments, instead=_instead))
+    try:
+        return CallKey(str.__str__(key), exact_digest(arguments, instead=_instead))
+    except TooTangled as error:
+        raise IdempotencyError(
+            f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
+            f"executed. With an idempotency key, pass them in a flatter form, for example with ids as references."
+        ) from None
 
 
 @functools.lru_cache(maxsize=1024)

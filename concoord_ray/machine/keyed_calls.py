@@ -56,11 +56,16 @@ class KeyedCalls:
             return refuse(Overloaded(text))
         answer = (self._read if flags & MethodFlag.READONLY else self._execute)(session, seq, command)
         if answer.outcome is not REFUSED:
-            state.keys.add(
-                UsedKey(command.object_id, key.text, command.method, key.fingerprint, state.time_ns, *answer[:2])
-            )
-            state.keys.trim_results(config.max_idempotency_bytes)
+            self._store(command, key, answer)
         return answer
+
+    def _store(self, command: Call, key: CallKey, answer: Answer) -> None:
+        """Add the key of an executed call. A result that could not stay, or could not be sent, displaces no other."""
+        state, config = self._calls.state, self._config
+        fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
+        call = command.object_id, key.text, command.method, key.fingerprint
+        state.keys.add(UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None))
+        state.keys.trim_results(config.max_idempotency_bytes)
 
     def _answer_again(self, used: UsedKey, command: Call, key: CallKey) -> Answer:
         if (used.method, used.fingerprint) != (command.method, key.fingerprint):
@@ -73,8 +78,9 @@ class KeyedCalls:
         if used.payload is None:
             text = (
                 f"The call of {used.method} with the idempotency key {key.text!r} was executed earlier, and is not "
-                f"executed again. But its result or exception is no longer kept: the results of all keys exceeded "
-                f"max_idempotency_bytes, which is {self._config.max_idempotency_bytes}. Look at the object instead."
+                f"executed again. But its result or exception is not kept: it exceeded max_frame_bytes, or the results "
+                f"of all keys exceeded max_idempotency_bytes ({self._config.max_idempotency_bytes}). Look at the "
+                f"object instead."
             )
             return refuse(ResultTooLarge(text))
         return Answer(used.outcome, used.payload)
@@ -90,14 +96,24 @@ class KeyedCalls:
         """Run a method, and return an answer without grants, so that cancelling the call undoes nothing."""
         calls = self._calls
         context = CallContext(calls, session.id, seq, command.owner, command.object_id)
+        held_before = set(session.holdings.get(context.owner.scope, ()))
         result = calls.state.objects.call(context, command)
         if seq in session.parked and type(result) is not Answer:
             calls.withdraw((session.parked[seq],))
-            text = (
-                f"{command.method} began to wait, and a call with an idempotency key cannot wait. What the method did "
-                f"before that remains. Mark it with @concoord.blocking, and call it without a key."
-            )
-            result = raised(IdempotencyError(text))
+            result = _not_with_key(command.method, "began to wait", "blocking")
+        newly_held = session.holdings.get(context.owner.scope, {}).keys() - held_before
+        taken = [each for each in calls.state.grants.pop((session.id, seq), ()) if each.primitive in newly_held]
+        if taken and not context.may_wait:  # With ``may_wait``, a grant is only the means to undo a put.
+            calls.give_back(taken)
+            result = _not_with_key(command.method, "took something for its caller, which was given back", "takes")
         answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
-        calls.state.grants.pop((session.id, seq), None)
         return Answer(answer.outcome, answer.payload)
+
+
+def _not_with_key(method: str, what: str, decorator: str) -> Answer:
+    """Return the answer for a method that waits or takes something, although it is not marked so."""
+    text = (
+        f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
+        f"with @concoord.{decorator}, and call it without a key."
+    )
+    return raised(IdempotencyError(text))

@@ -32,7 +32,7 @@ from concoord_ray.machine.reply_digests import reply_digest
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.values import MissingCode, mentions_objects
+from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
@@ -517,12 +517,7 @@ class StateMachine:
         state = self.state
         for session in state.sessions.values() if ensemble != state.ensemble else ():
             session.ttl_ns = 0
-        old, new = state.ensemble.encode(), ensemble.encode()
-        for (
-            used
-        ) in state.keys:  # A handle in a result names its ensemble. Ids have one length, so the pickle is intact.
-            if used.outcome is not PLAIN and used.payload and mentions_objects(used.payload) and len(old) == len(new):
-                used.payload = used.payload.replace(old, new)
+        state.keys.move(state.ensemble, ensemble)
         state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
         return bytes(self.snapshot())
 

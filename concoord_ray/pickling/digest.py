@@ -13,9 +13,10 @@ import hashlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+import cloudpickle
 from typing_extensions import override
 
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
@@ -40,10 +41,16 @@ _TEXTS = frozenset(map(identity, (str, bytes)))
 #: First byte of each token that is not MessagePack, which never uses it.
 _MARK = b"\xc1"
 
+#: ``exact_digest`` walks an object that is part of a cycle once for each path that leads to it. The paths through a
+#: graph are countless, so it gives up after this many repeated visits.
+_MAX_REPEATS = 200_000
+
 Instead = Callable[[Any], "list[Any] | None"]
-
-
 _T = TypeVar("_T")
+
+
+class TooTangled(ValueError):
+    """A value is nested too deeply, or has too many cycles, for ``exact_digest``."""
 
 
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
@@ -82,13 +89,11 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
 
 
 def exact_digest(value: Any, *, instead: Instead) -> bytes:
-    """Return a 16-byte hash of a whole value, however large. The order of a dict's items does not matter.
+    """Return a hash of a whole value, however large. Raises TooTangled if it cannot be walked whole.
 
-    All else is as in ``digest``.
+    Unlike in ``digest``, the order of a dict's items does not matter, and the code and closure of a lambda do.
     """
-    walk = _WholeWalk(0, instead)
-    walk.add(value, 1)
-    return hashlib.blake2b(b"".join(walk.tokens), digest_size=16).digest()
+    return _WholeWalk(instead).hashed([value])
 
 
 def spread(seed: int, salt: int, size: int) -> int:
@@ -149,11 +154,15 @@ class _TypeInfo(NamedTuple):
     cached: frozenset[str]
 
 
+def _is_iterator(cls: type) -> bool:
+    return hasattr(cls, "__next__") and cls.__module__ in _ITERATORS
+
+
 def _kind_of(cls: type, name: str) -> _TypeInfo:
     bases = [(type_name(base), vars(base)) for base in cls.__mro__]
     reducers = {identity(each): reducer for each, reducer in copyreg.dispatch_table.items()}
     reduce = reducers.get(identity(cls), lambda value: value.__reduce_ex__(4))
-    if hasattr(cls, "__next__") and cls.__module__ in _ITERATORS:
+    if _is_iterator(cls):
         name, reduce = "iterator", lambda _: ""  # A restored iterator may have another type.
     members = chain.from_iterable(own.items() for _, own in bases)
     return _TypeInfo(
@@ -331,44 +340,68 @@ class _Walk:
 
 
 class _WholeWalk(_Walk):
-    """A walk that ignores its budget, and treats the items of a dict as a set."""
+    """A walk that ignores its budget, and treats the items of a dict as a set. Each object contributes one hash."""
+
+    def __init__(self, instead: Instead) -> None:
+        super().__init__(0, instead)
+        #: By identity, each object that was walked, and its hash. The hash is None if it depends on the path, because
+        #: the object leads to a cycle. The object is kept so that no other gets its identity.
+        self._walked: dict[int, tuple[Any, bytes | None]] = {}
+        self._cycles = self._repeats = 0
+
+    def hashed(self, value: Any) -> bytes:
+        """Return the bytes that stand for a value, instead of appending them to ``tokens``."""
+        if identity(type(value)) in PLAIN:
+            return _plain(value)
+        at, start, cycles = identity(value), len(self.tokens), self._cycles
+        if at in self._walked:
+            if known := self._walked[at][1]:
+                return known
+            self._repeats += 1
+        if self._repeats > _MAX_REPEATS:
+            raise TooTangled("they have too many cycles")
+        if len(self._open) == MAX_DEPTH:
+            raise TooTangled(f"they are nested about {MAX_DEPTH} levels deep, or more")
+        self._cycles += at in self._open
+        self.add(value, 1)
+        found = _MARK + b"#" + hashlib.blake2b(b"".join(self.tokens[start:]), digest_size=16).digest()
+        del self.tokens[start:]
+        self._walked[at] = value, found if self._cycles == cycles else None
+        return found
 
     @override
     def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
+        cls = type(value)
         if kind.base == "numpy.ndarray" and value.dtype.kind in "biufc":  # Far quicker than item by item.
             return [value.dtype.str, *value.shape, value.tobytes()]
-        return super()._state(value, kind, budget)
+        if kind.base == "numpy.ma.MaskedArray":
+            return [value.data, value.mask]
+        if cls is FunctionType and "<" in value.__qualname__:  # A lambda or a local function: many have one name.
+            return [value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__]
+        if cls is CodeType:
+            return [value.co_code, value.co_consts, value.co_names]
+        if _is_iterator(cls):
+            return list(value.__reduce__()[1:])
+        state = super()._state(value, kind, budget)
+        if not state and cls in cloudpickle.Pickler.dispatch_table:  # Only cloudpickle knows it, like ``dict.keys()``.
+            return list(cloudpickle.Pickler.dispatch_table[cls](value)[1:])
+        return state
 
     @override
     def _sample(self, size: int, budget: int, cut: Callable[[int, int], Any]) -> Any:
         return cut(0, size)
 
     @override
-    def _add_plain(self, value: Any, budget: int) -> int:
-        self.tokens.append(_plain(value))
-        return 0
-
-    @override
     def _add_entries(self, base: str, value: Any, budget: int) -> int:
         if base in _SETS:
-            parts = sorted(self._joined(element) for element in _SETS[base].__iter__(value))
+            parts = sorted(map(self.hashed, _SETS[base].__iter__(value)))
         elif issubclass(type(value), dict) and base != "collections.OrderedDict":
-            parts = sorted(self._joined(key) + self._joined(item) for key, item in dict.items(value))
+            parts = sorted(self.hashed(key) + self.hashed(item) for key, item in dict.items(value))
         else:
             measure, cut = _CONTAINERS[base]
-            parts = list(map(self._joined, cut(value, 0, measure(value))))
+            parts = list(map(self.hashed, cut(value, 0, measure(value))))
         self.tokens += (encode_plain(len(parts)), *parts)
         return 0
-
-    def _joined(self, value: Any) -> bytes:
-        """Return the bytes to hash for a value, instead of appending them to ``tokens``."""
-        if identity(type(value)) in PLAIN:
-            return _plain(value)
-        start = len(self.tokens)
-        self.add(value, 1)
-        joined = b"".join(self.tokens[start:])
-        del self.tokens[start:]
-        return joined
 
 
 # Choosing the objects to digest.

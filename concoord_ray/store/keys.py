@@ -19,6 +19,7 @@ from operator import attrgetter
 
 import msgspec
 
+from concoord_ray.pickling.values import mentions_objects
 from concoord_ray.protocol.commands import Outcome
 
 #: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.
@@ -36,7 +37,7 @@ class UsedKey(msgspec.Struct, array_like=True, eq=False, gc=False):
     #: The ensemble time of the call.
     used_at_ns: int
     outcome: Outcome
-    #: None if the result was dropped to make room for newer ones.
+    #: None if the result was too large, or was dropped to make room for newer ones.
     payload: bytes | None
 
 
@@ -80,8 +81,7 @@ class KeyTable:
 
     def expire(self, now_ns: int, ttl_s: float) -> None:
         """Forget the keys that are ``ttl_s`` old, or older."""
-        until_ns = now_ns - int(ttl_s * 1e9)
-        while (oldest := next(iter(self._all), None)) is not None and oldest.used_at_ns <= until_ns:
+        while (oldest := next(iter(self._all), None)) is not None and now_ns - oldest.used_at_ns >= ttl_s * 1e9:
             self._remove(oldest)
 
     def forget(self, object_ids: Iterable[int]) -> None:
@@ -96,6 +96,16 @@ class KeyTable:
         keys = [used for used in self if used.object_id not in replaced]
         keys += (used for used in source if used.object_id in replaced)
         return KeyTable(sorted(keys, key=attrgetter("used_at_ns")))
+
+    def move(self, old_ensemble: str, new_ensemble: str) -> None:
+        """Make the handles in all results belong to another ensemble.
+
+        This replaces bytes in the pickles. They stay intact because the ids of ensembles have one length.
+        """
+        old, new = old_ensemble.encode(), new_ensemble.encode()
+        for used in self if len(old) == len(new) else ():
+            if used.outcome is not Outcome.PLAIN and used.payload and mentions_objects(used.payload):
+                used.payload = used.payload.replace(old, new)
 
     def _remove(self, used: UsedKey) -> None:
         keys = self._by_object[used.object_id]

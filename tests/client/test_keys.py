@@ -8,14 +8,17 @@ import subprocess
 import sys
 from collections import OrderedDict
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any
 
+import cloudpickle
 import numpy as np
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.client.keys import call_key
+from concoord_ray.pickling import digest
 from concoord_ray.protocol.commands import ObjectInfo
 
 MAP = ObjectInfo(1, None, "Map", {})
@@ -52,6 +55,16 @@ def cycle() -> dict[str, Any]:
     return made
 
 
+def adding(amount: int) -> Any:
+    return lambda value: value + amount
+
+
+def nested(depth: int, innermost: Any, width: int = 1) -> Any:
+    for _ in range(depth):
+        innermost = [innermost] * width
+    return innermost
+
+
 SHARED = ["x"]
 EQUAL = {
     "order of a dict": ({"a": 1, "b": {"c": 2, "d": 3}}, {"b": {"d": 3, "c": 2}, "a": 1}),
@@ -59,6 +72,8 @@ EQUAL = {
     "shared or copied": ([SHARED, SHARED], [["x"], ["x"]]),
     "layout of an array": (np.arange(6).reshape(2, 3), np.asfortranarray(np.arange(6).reshape(2, 3))),
     "cycle": (cycle(), cycle()),
+    "function": (adding(1), adding(1)),
+    "function in a worker": (adding(1), cloudpickle.loads(cloudpickle.dumps(adding(1)))),
 }
 DIFFERENT = {
     "end of a long list": ([*range(50_000), 1], [*range(50_000), 2]),
@@ -69,6 +84,14 @@ DIFFERENT = {
     "nesting": ([[1], 2], [[1, 2]]),
     "type": (1, True),
     "attribute": ({Item("a")}, {Item("b")}),
+    "closure": (adding(1), adding(2)),
+    "body of a lambda": (lambda value: value + 1, lambda value: value - 1),
+    "constant of a lambda": (lambda value: value + 1, lambda value: value + 2),
+    "default of a lambda": (lambda value, by=1: value + by, lambda value, by=2: value + by),
+    "keys of a dict": ({"a": 1}.keys(), {"b": 1}.keys()),
+    "proxy of a dict": (MappingProxyType({"a": 1}), MappingProxyType({"a": 2})),
+    "iterator": (iter([1]), iter([2])),
+    "mask of an array": (np.ma.array([1, 2], mask=[False, True]), np.ma.array([1, 2], mask=[True, False])),
     "date": (dt.date(2020, 1, 1), dt.date(2020, 1, 2)),
 }
 
@@ -81,6 +104,20 @@ def test_equal_arguments_have_one_fingerprint(case: str) -> None:
 @pytest.mark.parametrize("case", DIFFERENT)
 def test_different_arguments_have_different_fingerprints(case: str) -> None:
     assert len(set(map(fingerprint, DIFFERENT[case]))) == 2
+
+
+def test_a_shared_part_is_hashed_once() -> None:
+    assert fingerprint(nested(60, 1, width=2)) != fingerprint(nested(60, 2, width=2))
+
+
+def test_arguments_that_cannot_be_compared_whole_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(digest, "_MAX_REPEATS", 1000)
+    graph: list[list[Any]] = [[] for _ in range(20)]
+    for node in graph:
+        node.extend(graph)
+    for value, why in ((nested(120, 1), "nested"), (graph, "cycles")):
+        with pytest.raises(concoord.IdempotencyError, match=why):
+            fingerprint(value)
 
 
 def test_another_process_computes_the_same_fingerprint() -> None:

@@ -21,7 +21,7 @@ from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.store.table import refuse
 from tests.formats import app
-from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half
+from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.machine.log import Client, calling, result
 from tests.machine.restored import RestoredLog
 from tests.support.local import local_ensemble
@@ -62,6 +62,7 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     log = holder.log
     assert result(log.decide(holder.again(1, Lookup("")))[0]).name == "AtomicLong"  # The kept answer.
     assert holder.call(ids["Counter"], "increment") == 42
+    assert result(holder.ask(keyed(ids["Counter"], "increment", 41))) == 41  # The stored result.
     assert holder.call(ids["Map"], "get", "a") == [1, (2.5, None)]
     assert holder.call(ids["lingering"], "locked") is True
     assert [result(reply) for reply in log.pass_time(6)] == [False]

@@ -22,13 +22,14 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.classic import samples
+from concoord_ray.client.keys import call_key
 from concoord_ray.disk.files import write_file
 from concoord_ray.pickling.versions import ship_by_value
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import CloseSession, Delete, encode_message
+from concoord_ray.protocol.commands import Call, CloseSession, Delete, ObjectInfo, encode_message
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from tests.formats import app
-from tests.machine.log import Client, Handle, result
+from tests.machine.log import Client, Handle, calling, result
 from tests.machine.restored import RestoredLog
 
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
@@ -48,6 +49,12 @@ def _arguments(name: str) -> list[int]:
     """Return a 2 for each required argument of a shipped class, as in ``Barrier(2)``."""
     _, *parameters = inspect.signature(getattr(objects, name).__init__).parameters.values()
     return [2 for each in parameters if each.default is each.empty and each.kind is each.POSITIONAL_OR_KEYWORD]
+
+
+def keyed(object_id: int, method: str, *args: Any) -> Call:
+    """Return a call with an idempotency key. The files have its fingerprint, so that must not change either."""
+    key = call_key("order-17", ObjectInfo(object_id, None, "Counter", {}), method, args, {})
+    return msgspec.structs.replace(calling(object_id, method, *args), key=key)
 
 
 def first_half() -> tuple[Client, dict[str, int]]:
@@ -87,7 +94,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
         holder.call(ids["timed"], "acquire", ttl=ttl)
     log.pass_time(0.5)
     holder.call(ids["Map"], "set", "a", app.Key(1))  # Replaced below, so that the map does not need this class.
-    holder.call(ids["Counter"], "increment", 41)
+    holder.ask(keyed(ids["Counter"], "increment", 41))
     holder.call(ids["Map"], "set", "a", [1, (2.5, None)], 3600)
     holder.call(ids["jobs"], "add", app.Key(1), app.State.DONE)
     for name in ("Map", "AtomicLong", "AtomicReference"):

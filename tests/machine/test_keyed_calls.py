@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import Any
 
@@ -38,6 +39,11 @@ class Till:
 
     def enter(self) -> Any:
         return self.lock.acquire()
+
+    def ring_locked(self) -> Any:
+        self.lock.acquire()
+        self.lock.release()
+        return self.ring()
 
     def itself(self) -> Any:
         return self
@@ -137,6 +143,20 @@ def test_the_limit_on_bytes_drops_the_oldest_large_results_but_no_key() -> None:
     assert client.call(till, "ring") == 5
 
 
+def test_a_result_above_the_limit_on_bytes_displaces_no_other() -> None:
+    client = limited(max_idempotency_bytes=2500)
+    till = client.create(Till)
+    calls = [keyed("a", till, "ring", 1000), keyed("b", till, "ring", 3000)]
+    assert [len(result(client.ask(call))) for call in calls] == [1000, 3000]
+    kept, too_large = map(client.ask, calls)
+    assert (len(result(kept)), refused(too_large)) == (1000, "ResultTooLarge")
+
+
+def test_keys_can_be_kept_for_any_time() -> None:
+    client = limited(idempotency_ttl_s=sys.float_info.max)
+    assert result(client.ask(keyed("a", client.create(Till), "ring"))) == 1
+
+
 @pytest.mark.parametrize(("cls", "method"), [(Lock, "acquire"), (Queue, "get_nowait"), (Queue, "join")])
 def test_a_method_that_waits_or_takes_refuses_a_key(cls: type, method: str) -> None:
     client = Log().open()
@@ -151,6 +171,16 @@ def test_an_unmarked_method_that_begins_to_wait_leaves_its_queue() -> None:
     for _ in range(2):
         assert type(error(client.ask(keyed("a", till, "enter")))) is IdempotencyError
     assert log.machines[0].state.n_parked == 0
+
+
+def test_an_unmarked_method_cannot_take_a_lock_for_its_caller() -> None:
+    """A second run of the task would be told that it has the lock, which the end of the first run has released."""
+    log = AlwaysRestoredLog()
+    first, second = log.open(), log.open()
+    till = first.create(Till)
+    for client in (first, second):
+        assert type(error(client.ask(keyed("a", till, "enter")))) is IdempotencyError
+    assert result(second.ask(keyed("b", till, "ring_locked"))) == 1
 
 
 def test_cancelling_an_executed_call_undoes_nothing() -> None:

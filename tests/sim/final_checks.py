@@ -171,6 +171,22 @@ class UnpicklableIsQuarantined:
             raise Broken(self, "an object that cannot be pickled still takes calls")
 
 
+class EveryKeyCountsOnce:
+    """No order is paid twice, and every answered call with the order's key has the index of that one payment."""
+
+    def check(self, operations: list[Operation]) -> None:
+        payments = [each for each in operations if each.op == "pay"]
+        states = [each.result for each in operations if each.object == "buggy state" and isinstance(each.result, str)]
+        paid = " ".join(states).split() if payments else []
+        if twice := [order for order, times in Tally(paid).items() if times > 1]:
+            raise Broken(self, f"orders were paid more than once: {twice}")
+        for each in payments:
+            if each.is_open or each.result == Raised("Quarantined"):
+                continue
+            if each.args[0] not in paid or each.result != paid.index(each.args[0]):
+                raise Broken(self, f"a call has another result than its order has in {paid}: {each}")
+
+
 class BarrierRoundsAreComplete:
     """A barrier of two parties returns 0 to one and 1 to the other, unless an answer was lost."""
 

@@ -23,6 +23,7 @@ from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
 from tests.sim.host import Crashed, Host, HostState
+from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
 from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk, ReplicaFiles
 from tests.sim.network import size_and_checksum
@@ -283,6 +284,7 @@ class FullStack(Cluster[Life]):
             Kind.WORK: WorkScripts,
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
+            Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)

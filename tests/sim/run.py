@@ -15,6 +15,7 @@ from tests.sim.faults import Nemesis, Plan, make_plan, shrink
 from tests.sim.final_checks import (
     BarrierRoundsAreComplete,
     EveryJobIsDoneOnce,
+    EveryKeyCountsOnce,
     Linearizable,
     MutualExclusion,
     NoFailureWithoutFaults,
@@ -140,6 +141,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     NothingIsLeftHeld().check(operations)
     BarrierRoundsAreComplete().check(operations)
     EveryJobIsDoneOnce().check(operations)
+    EveryKeyCountsOnce().check(operations)
     OnlyTheBugIsQuarantined().check(operations, cluster.watch)
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)

@@ -46,6 +46,8 @@ class Kind(Enum):
     BUGS = "bugs"
     #: BUGS that strike by chance.
     FLAKY = "flaky"
+    #: BUGS with calls that have idempotency keys, which all clients repeat.
+    KEYS = "keys"
     #: BUGS while the leader's executor alone is stopped now and then.
     STALLS = "stalls"
     #: FULL with an archive whose bucket fails, and with runs that end in order or are taken over.
@@ -176,7 +178,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
-    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.STALLS)
+    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.KEYS, Kind.STALLS)
     spares = 0 if calm else rng.choice((0, 0, 1))
     return Scenario(
         seed=seed,
