@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
-    """An empty ensemble in the test's own process, without Ray. Its clock moves only by ``advance(seconds)``."""
+    """A new ensemble in the test's own process, without Ray. Its clock moves only by ``advance(seconds)``."""
     from concoord_ray.testing import local  # noqa: PLC0415
 
     if "concoord_ensemble" in request.fixturenames:
@@ -35,7 +35,7 @@ def _concoord_shared() -> Iterator[SharedEnsembles]:
 
 @pytest.fixture
 def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:
-    """An ensemble without objects, which is the default one during the test, also in its tasks and actors."""
+    """An ensemble without earlier tests' objects. It is the default one in the test, and in its tasks and actors."""
     with _concoord_shared.lend(3 if "concoord_faults" in request.fixturenames else 1) as ensemble:
         yield ensemble
 

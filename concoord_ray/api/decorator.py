@@ -14,6 +14,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
@@ -31,6 +32,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgspec
 import ray
 
+from concoord_ray.api import module_handles
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, or_default
 from concoord_ray.api.handle import Handle, resolved, resolved_async
@@ -135,7 +137,13 @@ class ReplicatedClass(Generic[P, H_co]):
         creation = self._creation(*given)
         _warn_of_libraries(attachment, self._cls)
         info: ObjectInfo = attachment.client.call(creation)
-        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+        handle = self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+        if (module := module_handles.being_imported()) is not None:
+            again = partial(self.options(get_if_exists=self._name is not None).remote, *given[0], **given[1])
+            module_handles.remember(
+                cast("Any", handle), module, again, names_ensemble=bool(self.chosen.get("ensemble"))
+            )
+        return handle
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""

@@ -24,7 +24,7 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_ow
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment
+from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, stand_in
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
@@ -136,8 +136,8 @@ class Method(Generic[P, R]):
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
         effect on a call that is merely slow.
 
-        Raises TypeError or ValueError if ``timeout`` is neither a positive number nor None, for no limit. Ray's own
-        options are accepted, or refused with what to write instead (ConfigurationError).
+        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string. Ray's
+        own options are accepted, or refused with what to write instead (ConfigurationError).
         """
         if ray_options:
             check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
@@ -401,10 +401,15 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_update(self, info: ObjectInfo) -> None:
         """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object."""
         if info.version >= self._info.version and info != self._info:
-            before, self._info = self._info, info
-            for name in before.methods:
-                self.__dict__.pop(name, None)
-            object.__setattr__(self, "__class__", type(self.__copy__()))  # The new version may have other operators.
+            self.concoord_become(Handle(self._ensemble_name, self._ensemble, info, self._lifeline))
+
+    def concoord_become(self, other: Handle[Any]) -> None:
+        """Make this handle equal to another, with the same methods and operators."""
+        before, self._info, self._lifeline = self._info, other._info, other._lifeline
+        self._ensemble_name, self._ensemble = other._ensemble_name, other._ensemble
+        for name in before.methods:
+            self.__dict__.pop(name, None)
+        object.__setattr__(self, "__class__", type(other))
 
     @override
     def concoord_methods(self) -> Container[str]:
@@ -433,6 +438,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
         """
         attachment = attachment_to(self._ensemble_name, self._ensemble)
         if attachment.plan.ensemble != self._ensemble:
+            if attachment is stand_in():
+                raise NoSuchObject(
+                    f"{self!r} was not created in this test, which has its own local ensemble. Create the object in "
+                    f"the test, or in a fixture that uses concoord_local; then concoord.get(...) finds it too."
+                )
             raise NoSuchObject(
                 f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "
                 f"another. Get the object again with concoord.get(...)."

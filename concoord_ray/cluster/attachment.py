@@ -258,7 +258,13 @@ def _node_id() -> str:
 def attachment_to(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment:
     """Return the attachment to an ensemble. Raises ConfigurationError if there is none."""
     found = _attachments.get(name)
-    if found is not None and found.plan.ensemble == ensemble and run_id is None and found.is_usable():
+    if (
+        found is not None
+        and found.plan.ensemble == ensemble
+        and run_id is None
+        and not _stand_ins
+        and found.is_usable()
+    ):
         return found  # The case of every call.
     found = find_attachment(name, ensemble, run_id)
     if found is None:

@@ -101,7 +101,7 @@ def current() -> CallContext:
     if not _current:
         raise RuntimeError(
             "This works only inside a method of a replicated object: decorate the class with @concoord.replicated "
-            "and call the method through its handle."
+            "and call the method through its handle. In a unit test, the fixture concoord_local does so without Ray."
         )
     return _current[-1]
 

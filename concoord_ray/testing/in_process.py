@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import secrets
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.api import module_handles
 from concoord_ray.api.ensemble import kill_session
 from concoord_ray.client.calls import GIVES_BACK, PendingCall
 from concoord_ray.client.client import Client
@@ -26,6 +29,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED
 from concoord_ray.roles.directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.testing.mocks import sharing_mocks
 from concoord_ray.testing.refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
 
@@ -35,6 +39,13 @@ _INSIDE = (
     "This call was made inside a replicated method, or at a debugger's prompt there, and calls run one at a time. Use "
     "the object itself, such as self, instead of a handle."
 )
+_FOR_EVER = (
+    "{method} would wait for ever: the clock of a local ensemble stands still, so no timeout ends it, and this test "
+    "has no other thread. Start the call with .remote(), with .aio() or on a thread, and then call advance(seconds)."
+)
+_FORKED = "A local ensemble exists only in the test's own process, and this is a child. Use concoord_ensemble."
+#: How often a blocked thread checks whether another thread is left that could end its call.
+_LOOK_AGAIN_S = 1.0
 
 
 class _SteppingClient(Client):
@@ -55,7 +66,13 @@ class _SteppingClient(Client):
     def run(self, call: PendingCall) -> None:
         if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release.
             raise ConfigurationError(_INSIDE)
-        super().run(call)
+        if self.is_on_loop or call.deadline_s is not None:
+            super().run(call)
+            return
+        self.begin(call)
+        while not call.wait(_LOOK_AGAIN_S):
+            if {*threading.enumerate()} <= {threading.current_thread(), self._thread} and self.replica.is_parked(call):
+                raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
 
     @property
     @override
@@ -65,6 +82,8 @@ class _SteppingClient(Client):
 
     @override
     def begin(self, call: PendingCall) -> None:
+        if self.pid != os.getpid():
+            raise ConfigurationError(_FORKED)
         call.wait_s = None  # Only ``advance`` ends a method's own timeout, however much real time passes.
         if call.deadline_s is not None:
             self.deadlines[call] = self.replica.time_ns + int((call.deadline_s - time.monotonic()) * 1e9)
@@ -175,10 +194,11 @@ class LocalEnsemble:
 
 @contextlib.contextmanager
 def local(**settings: Any) -> Iterator[LocalEnsemble]:
-    """Run an empty ensemble in this process for the length of a ``with`` block. It does not start Ray.
+    """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
 
     Within the block it takes the place of every ensemble, on all threads, and ``concoord.init`` starts nothing. Methods
-    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``.
+    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``. The
+    objects that modules have created while they were imported are created again, so the modules' handles work.
 
     ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``.
@@ -187,7 +207,12 @@ def local(**settings: Any) -> Iterator[LocalEnsemble]:
     plan = Plan("local", uuid.uuid4().hex, secrets.token_bytes(32), config)
     client = _SteppingClient(plan.boot(Role.CLIENT, 0))
     try:
-        with standing_in(_LocalAttachment(plan, client)), known_to_ray():
+        with (
+            standing_in(_LocalAttachment(plan, client)),
+            known_to_ray(),
+            sharing_mocks(),
+            module_handles.created_again(in_every_ensemble=True),
+        ):
             yield LocalEnsemble(client)
     finally:
         client.tracker.is_gone = True

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 
+from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.machine.state_machine import StateMachine
@@ -123,6 +124,13 @@ class InProcessReplica:
                 text = f"{class_name}, object {object_id}, can be pickled, but not unpickled: {reason}"
                 raise SnapshotFailed(text, object_id, class_name)
             self.machine = restored
+
+    def is_parked(self, call: PendingCall) -> bool:
+        """Return whether a call waits in an object."""
+        self.settle()
+        with self._executed:
+            session = None if call.entry is None else self.machine.state.sessions.get(call.entry.session)
+            return session is not None and call.entry is not None and call.entry.seq in session.parked
 
     def wait_until_parked(self, count: int, timeout_s: float) -> bool:
         """Wait until ``count`` calls are parked. Return False after ``timeout_s``."""

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.api import ensemble
+from concoord_ray.api import ensemble, module_handles
 from concoord_ray.cluster import records, settings
 from concoord_ray.cluster.attachment import attachment_to, detach
 from concoord_ray.config import Config
@@ -33,6 +33,8 @@ class SharedEnsembles:
         self._owns_ray = False
         #: The size of the ensemble that a test uses now, 0 between tests.
         self._size = 0
+        #: Closing it takes the modules' handles away from the test's objects.
+        self._module_objects = contextlib.ExitStack()
         self._init_ray, self._stop_ray = ray.init, ray.shutdown
         self._patch = pytest.MonkeyPatch()
         self._patch.setattr(ray, "init", self._on_init)
@@ -60,6 +62,7 @@ class SharedEnsembles:
                 yield self._start_empty()
             finally:
                 self._size = 0
+                self._module_objects.close()
                 if ray.is_initialized():
                     records.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
@@ -73,6 +76,7 @@ class SharedEnsembles:
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(info.object_id))
         records.set_job_default(ray.get_runtime_context().get_job_id(), name)
+        self._module_objects.enter_context(module_handles.created_again(in_every_ensemble=False))
         return started
 
     def _stop_ensembles(self) -> None:

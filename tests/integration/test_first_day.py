@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib
 import itertools
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -38,6 +40,22 @@ def test_operators_have_refs(concoord_ensemble: concoord.Ensemble) -> None:
     assert ray.get(refs, timeout=60) == [len(shelf), shelf["a"], shelf(1)] == [3, "aa", -1]
     with pytest.raises(AttributeError, match=r"concoord\.delete"):
         shelf.__ray_terminate__.remote()
+
+
+def test_the_handle_of_a_module_reaches_a_new_object_in_the_test(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "visited.py").write_text(
+        "import concoord_ray\nvisits = concoord_ray.Counter.options(name='v').remote()"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    with concoord.testing.local():
+        visits = importlib.import_module("visited").visits
+        visits.increment()
+    request.addfinalizer(lambda: sys.modules.pop("visited"))
+    request.getfixturevalue("concoord_ensemble")
+    assert ray.get(ray.remote(lambda counter: counter.increment()).remote(visits), timeout=60) == 1
+    assert concoord.get("v") == visits
 
 
 def test_namespaces_separate_names(concoord_ensemble: concoord.Ensemble) -> None:

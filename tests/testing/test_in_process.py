@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
+import multiprocessing
 import os
 import queue
 import subprocess
@@ -13,13 +15,15 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.cluster import attachment
 from concoord_ray.pickling.values import imported
-from concoord_ray.testing import LocalEnsemble, local
+from concoord_ray.testing import LocalEnsemble, in_process, local
 from tests.package.test_documents import ROOT, TEXTS, blocks
 
 PATIENCE_S = 20.0
@@ -254,6 +258,93 @@ def test_a_handle_of_an_earlier_block_reaches_no_object_of_a_later_one() -> None
         old.increment()
 
 
+SHOP = """
+import concoord_ray as concoord
+visits = concoord.Counter.options(name="visits", get_if_exists=True).remote(10)
+lock = concoord.Lock.remote()
+changed = concoord.Condition.options(name="changed").remote(lock)
+"""
+
+
+def test_the_objects_of_a_module_are_new_in_each_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "imported_shop.py").write_text(SHOP)
+    monkeypatch.syspath_prepend(tmp_path)
+    shop = importlib.import_module("imported_shop")
+    try:
+        assert shop.visits.increment(5) == 15
+        for _ in range(2):
+            with concoord.testing.local():
+                assert concoord.get("visits") == shop.visits
+                assert (shop.visits.increment(), shop.changed.acquire(False), shop.lock.locked()) == (11, True, True)
+        assert (shop.visits.getvalue(), shop.lock.locked()) == (15, False)
+    finally:
+        del sys.modules["imported_shop"]
+    with concoord.testing.local():
+        assert concoord.ps().n_objects == 0
+
+
+def exchange_rate(currency: str) -> float:
+    return {"EUR": 1.0}[currency]
+
+
+@concoord.replicated
+class Prices(concoord.Typed):
+    def convert(self, currency: str, audit: Any = str) -> float:
+        audit(currency)
+        return 10 * exchange_rate(currency)
+
+
+@pytest.mark.parametrize("autospec", [None, True])
+def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autospec: bool | None) -> None:
+    audit = mock.Mock()
+    with mock.patch(f"{__name__}.exchange_rate", return_value=2.0, autospec=autospec) as rate:
+        prices = Prices.remote()
+        concoord_local.restart()
+        assert prices.convert("CHF", audit) == 20
+    rate.assert_called_once_with("CHF")
+    audit.assert_called_once_with("CHF")
+    assert Prices.remote().convert("EUR") == 10
+
+
+def test_a_handle_of_a_real_ensemble_does_not_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    counter: Any = concoord.Counter.remote()
+    monkeypatch.setitem(attachment._attachments, "local", counter.concoord_attachment())
+    with concoord.testing.local(), pytest.raises(concoord.NoSuchObject):
+        counter.increment()
+
+
+def test_a_call_that_nobody_could_end_raises_instead_of_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_process, "_LOOK_AGAIN_S", 0.01)
+    monkeypatch.setattr(threading, "enumerate", lambda: [threading.current_thread()])  # Other tests may leave threads.
+    jobs = concoord.Queue[str].remote()
+    with pytest.raises(concoord.ConfigurationError, match=r"get would wait for ever.*advance"):
+        jobs.get(timeout=0.1)
+    jobs.put("job")
+    assert jobs.get() == "job"
+
+
+def test_a_call_waits_while_another_thread_may_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_process, "_LOOK_AGAIN_S", 0.001)
+    ready = concoord.Event.remote()
+    threading.Timer(0.05, ready.set).start()
+    assert ready.wait()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_is_told_that_it_cannot_reach_the_ensemble() -> None:
+    def in_child() -> None:
+        with pytest.raises(concoord.ConfigurationError, match="concoord_ensemble"):
+            counter.increment()
+
+    counter = concoord.Counter.remote()
+    child = multiprocessing.get_context("fork").Process(target=in_child)
+    child.start()
+    child.join(PATIENCE_S)
+    exit_code = child.exitcode
+    child.kill()
+    assert exit_code == 0
+
+
 def test_a_method_that_calls_ray_get_is_still_refused() -> None:
     class Getter:
         def fetch(self, ref: Any) -> Any:
@@ -275,7 +366,7 @@ def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
-    assert (done.returncode, "8 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "9 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 
 
 def test_real_time_does_not_end_the_timeout_of_a_method() -> None:
