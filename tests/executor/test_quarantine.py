@@ -19,7 +19,8 @@ import pytest
 
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
 from concoord_ray.machine.state import QuarantineState
-from concoord_ray.objects import Counter, Lock, Map, Queue
+from concoord_ray.objects import Counter, Map, Queue
+from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
 from concoord_ray.roles import executor_link
@@ -241,6 +242,36 @@ def test_objects_that_share_state_with_a_bad_one_go_on(here: Members) -> None:
     assert (call(here, lock, "locked"), call(here, other, "add"), call(here, table, "size")) == (True, 2, 2)
     here.client.call(Resume(bad))
     assert call(here, bad, "read") == 1
+
+
+class Sticky(Lock):
+    """Crashes when it is released, and when a waiting call leaves."""
+
+    def release(self, token: int | None = None) -> None:  # type: ignore[override]
+        strike("exit")
+
+    def _gone(self, waiter: Any) -> None:
+        strike("exit")
+
+
+def test_a_release_that_crashes_is_refused(here: Members) -> None:
+    sticky = here.create(Sticky).object_id
+    call(here, sticky, "acquire")
+    for _ in range(2):
+        with pytest.raises(Quarantined, match=r"Sticky\.release ended"):
+            call(here, sticky, "release")
+    here.client.call(Resume(sticky))
+    assert call(here, sticky, "locked") is True
+
+
+def test_a_hook_that_crashes_while_its_object_is_suspended_freezes_the_group(here: Members) -> None:
+    sticky = here.create(Sticky).object_id
+    call(here, sticky, "acquire")
+    waiter = here.client.submit(calling(sticky, "acquire", owner="another"))
+    until(lambda: call(here, sticky, "inspect").waiting)
+    here.client.call(calling(sticky, "release"), timeout_s=PATIENCE_S)  # It is kept.
+    with pytest.raises(Quarantined, match=r"Sticky\.gone ended"):
+        waiter.result(PATIENCE_S)
 
 
 def test_a_constructor_that_crashes_creates_nothing(here: Members) -> None:

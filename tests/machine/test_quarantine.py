@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,13 +38,18 @@ class JudgedLog(AlwaysRestoredLog):
         self.restore()
         return self._carry(verdict, entries)
 
-    def replay_with_fault(self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER) -> None:
-        """Execute the log again, with a verdict that keeps the calls from the first entry of this slot on."""
+    def replay_with_fault(
+        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None
+    ) -> None:
+        """Execute the log again, or its part after a snapshot, with a verdict that keeps calls from this slot on."""
         below = len(self.batches)
-        verdict = Verdict((object_id,), "it", "crashed", slot, 0, kind, answered_below=below, keeps_calls=True)
+        entry = 0 if saved is None else -1
+        verdict = Verdict((object_id,), "it", "crashed", slot, entry, kind, answered_below=below, keeps_calls=True)
         self.machines = [StateMachine("here"), StateMachine("here")]
         for machine in self.machines:
-            for batch in self.batches:
+            if saved is not None:
+                machine.restore(saved)
+            for batch in self.batches[machine.next_slot :]:
                 machine.apply_batch(machine.next_slot, decode_batch(batch), [verdict])
             machine.take_applied()
         self._carry(verdict, ())
@@ -240,6 +246,29 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
     assert (client.upgrade(bad, Fixed, in_cents), log.quarantined()) == (2, set())
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
+
+
+def test_the_fixed_class_gets_the_kept_calls_of_an_object_that_cannot_be_loaded(
+    log: JudgedLog, client: Client, tmp_path: Path
+) -> None:
+    obstacle = str(tmp_path / "obstacle")
+
+    class Delicate(Worker):
+        def __setstate__(self, state: Any) -> None:
+            assert not Path(obstacle).exists()
+            vars(self).update(state)
+
+    bad = client.create(Delicate, Handle(client.create(Lock)))
+    client.call(bad, "acquire")
+    client.park(bad, "acquire")
+    saved, slot = log.machines[0].snapshot(), len(log.batches)
+    client.send(calling(bad, "release"))
+    client.call(bad, "add", 2)
+    Path(obstacle).touch()
+    log.replay_with_fault(bad, slot, FaultKind.UNPICKLING, saved)
+    client.upgrade(bad, Fixed)
+    assert client.call(bad, "add", 0) == 200
+    client.park(bad, "acquire")  # The call that waited in the snapshot has the lock.
 
 
 @pytest.mark.parametrize("at_fault", ["constructor", "upgrade"])

@@ -558,7 +558,7 @@ STALLS = (
         Kind.STALLS,
         replacing(Stall, "tick", lambda *_: None),
         frozenset({"StuckLeaderHandsOver"}),
-        seeds=30,
+        seeds=60,
     ),
 )
 
