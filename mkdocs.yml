@@ -42,6 +42,9 @@ nav:
       - docs/your-tests.md
       - docs/changing-code.md
       - docs/tools.md
+  - Understand:
+      - docs/how-it-works.md
+      - docs/glossary.md
   - Reference:
       - reference/objects.md
       - reference/functions.md
