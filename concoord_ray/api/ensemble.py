@@ -322,6 +322,12 @@ def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: floa
     if last is None:
         return Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
     last = ownership.await_vacancy(chain, last, until_s)
+    if (
+        config.storage
+        and last.kind is not LinkKind.RELEASE
+        and find_data(config.storage, name, until_s, last.owner.history)
+    ):
+        return None  # Nodes with data have joined meanwhile.
     return Run(ownership.plan_after(name, ownership.inherited(config, given, last), last))
 
 

@@ -124,7 +124,7 @@ class Bucket:
 
     @contextmanager
     def _request(self, verb: str, key: str) -> Iterator[ObjectStore]:
-        """Give the store for one request. A missing object raises FileNotFoundError, unless it was to be written."""
+        """Give the store for one request. Only a missing object or directory raises FileNotFoundError."""
         if self._store is None and find_spec("obstore") is None:
             raise ConfigurationError(
                 f"{self.url} needs the package obstore, on every node: pip install 'concoord_ray[archive]'."
@@ -138,7 +138,8 @@ class Bucket:
                 self._store = self._open()
             yield self._store
         except (BaseError, OSError, ValueError) as error:
-            if isinstance(error, FileNotFoundError) and verb != "write" and "NoSuchBucket" not in str(error):
+            may_lack = verb != "write" and (verb != "list" or self._directory is not None)
+            if isinstance(error, FileNotFoundError) and may_lack and "NoSuchBucket" not in str(error):
                 raise
             reason = " ".join(str(error).partition("Debug source:")[0].split()).rstrip(".")
             advice = "the directory" if self._directory else "the URL, the credentials, the region and the network"

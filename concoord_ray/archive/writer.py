@@ -21,6 +21,8 @@ from concoord_ray.protocol.segments import Segment
 #: The time between links while the log grows, and before a request that has failed is repeated.
 _INTERVAL_S = 1.0
 _UPLOAD_RETRY_S = 3.0
+#: The growth of the log makes a snapshot due no sooner than this after the last.
+_SNAPSHOT_INTERVAL_S = 10.0
 #: A link has about this much of the log at most. If more is waiting, the next link follows at once.
 _LINK_BYTES = 16 << 20
 #: So many slots, or so many links, make a snapshot of a small state due, however small they are.
@@ -182,8 +184,10 @@ class ChainWriter:
             is_due = replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
         elif old is not None and self._continues(replica.learner):
             has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
-            is_old = wall_ns - old.wall_ns >= self._config.archive_retention_s * 1e9 / 2
-            is_due = has_grown or is_old or old.slot < self.wanted_slot <= applied_slot
+            age_s = abs(wall_ns - old.wall_ns) / 1e9
+            is_old = age_s >= self._config.archive_retention_s / 2  # Retention deletes only what is before a snapshot.
+            is_wanted = old.slot < self.wanted_slot <= applied_slot
+            is_due = (has_grown and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
         if is_due:
             self._coming = SnapshotRef(last.number + 1, applied_slot, self._run.run_id, 0, wall_ns, last.effort_bytes)
             self._stage = _Stage.TAKING

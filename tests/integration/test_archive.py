@@ -111,7 +111,7 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
         clusters = Clusters(drivers, s3.url)
 
         # The server is killed for a while; later everything else is, after a flush.
-        script = f"{_OUTAGE}{_LAST_CALLS}concoord.flush(); say(); time.sleep(900)"
+        script = f"{_OUTAGE}{_LAST_CALLS}concoord.flush(); say(0); time.sleep(900)"
         first = clusters.start(script, is_warned=False, replicas=2, acceptors=3)
         s3.kill()
         assert said(first) == ["behind"]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.link import ChainLink, LinkKind, decode_link
+from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, decode_link
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import decode_batch
@@ -182,6 +182,8 @@ class ArchivedStack(FullStack):
         self._outage_s = (began_s := rng.uniform(0, storm_s), began_s + rng.choice((0.0, 0.5, 1.5, 1e9)))
         self._end_at_s = rng.uniform(storm_s / 3, storm_s) if rng.random() < 0.3 else None
         self._has_rival = self._end_at_s is not None or rng.random() < 0.4
+        if self._has_rival and self._end_at_s is None and rng.random() < 0.6:  # Long enough for a takeover.
+            self._outage_s = (began_s / 4, began_s / 4 + 1.7)
         self._rival = self._new_process(self.world.host(_RIVAL), Member(Role.CLIENT, 99, 99))
         self._is_healed = False
 
@@ -256,8 +258,14 @@ class ArchivedStack(FullStack):
                 if self._chain.claim(run, last, (), seed):
                     self.watch.counts["takeovers"] += 1
                     self._check_claim(last)
-                    self._chain.prune(self.objects.chain[-1], self._wall_ns())
+                    self._grow_old(run, seed)
                     return
+
+    def _grow_old(self, run: RunInfo, seed: bytes) -> None:
+        """Do at once what takes the rival a week: it has a newer snapshot, and retention deletes even its claim."""
+        if self._archive_rng.random() < 0.7:
+            assert self._chain.claim(replace(run, ensemble="recovered"), self.objects.chain[-1], (), seed)
+        self._chain.prune(self.objects.chain[-1], self._wall_ns())
 
     def _check_claim(self, restored: ChainLink) -> None:
         if self.objects.chain[-2].number != restored.number:

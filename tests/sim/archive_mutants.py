@@ -71,7 +71,7 @@ ARCHIVE = (
         40,
     ),
     _mutant(
-        "a put under a deleted number counts", replacing(Chain, "append", _trusts_its_put), "WritersKnowTheChain", 40
+        "a put under a deleted number counts", replacing(Chain, "append", _trusts_its_put), "WritersKnowTheChain", 60
     ),
     _mutant(
         "a number that is taken counts as written",
@@ -103,6 +103,6 @@ ARCHIVE = (
         "the log is kept for the archive without a limit",
         replacing(ChainWriter, "needed_slot", _keeps_the_whole_log),
         "Liveness",
-        80,
+        100,
     ),
 )

@@ -465,6 +465,7 @@ _REPLACED: dict[Any, Any] = {
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
 _TIMES = (
     (writer, "_INTERVAL_S", 0.15),
+    (writer, "_SNAPSHOT_INTERVAL_S", 0.2),
     (writer, "_UPLOAD_RETRY_S", 0.3),
     (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),

@@ -1,0 +1,141 @@
+"""The chain on real files: finding its end, restoring any time, damage, retention, and claims."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain, key_of
+from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.protocol.commands import Batch, encode_message
+from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
+
+RUN = RunInfo("run", "e", 0, "e", 1, "3.11")
+OTHER = RunInfo("other", "f", 1, "f", 1, "3.11")
+SECOND = 10**9
+
+
+def snapshot_at(slot: int, ensemble: str = "e") -> bytes:
+    return encode_header(SnapshotHeader(ensemble, slot))
+
+
+@pytest.fixture
+def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
+    """Thirty links. Link n is written at second n, with slot n - 2 from just before. Every tenth has a snapshot."""
+    monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
+    made = Chain(f"file://{tmp_path}", "default")
+    last = made.append(ChainLink(1, LinkKind.CLAIM, RUN, SECOND, SECOND, 0), None).link
+    for number in range(2, 31):
+        now_ns, snapshot = number * SECOND, last.snapshot
+        if number % 10 == 0:
+            snapshot = SnapshotRef(number, last.next_slot, RUN.run_id, len(snapshot_at(last.next_slot)), now_ns)
+            made.upload(snapshot, snapshot_at(last.next_slot), "e")
+        segment = Segment("e", last.next_slot, (encode_message(Batch(0, now_ns - SECOND // 2, ())),))
+        link = ChainLink(number, LinkKind.LOG, RUN, now_ns, now_ns, segment.next_slot, snapshot)
+        last = made.append(link, last, segment).link
+    return made
+
+
+def path_of(chain: Chain, key: str) -> Path:
+    return Path(chain.bucket.url_of(key).removeprefix("file://"))
+
+
+def test_the_last_link_is_found_across_folders(chain: Chain) -> None:
+    for number in (999, 1000, 999_999, 1_000_000):
+        chain.bucket.create(key_of(number), encode_link(replace(chain.read(30), number=number)))
+        assert chain.end().link.number == number
+    path_of(chain, key_of(2_000_000)).parent.mkdir(parents=True)
+    assert chain.end().link.number == 1_000_000
+
+
+def test_a_restore_reads_only_the_links_after_the_snapshot(chain: Chain) -> None:
+    chain.bucket.delete([key_of(19)])
+    saved = chain.state(chain.read(25))
+    assert (saved.first_slot, saved.next_slot) == (18, 24)
+
+
+@pytest.mark.parametrize(("second", "slots"), [(1, 0), (1.6, 1), (9.4, 8), (9.6, 9), (20, 19), (99, 29)])
+def test_a_restore_ends_at_the_given_time(chain: Chain, second: float, slots: int) -> None:
+    assert chain.state_at(int(second * SECOND))[1].next_slot == slots
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+@pytest.mark.parametrize("piece", ["link", "snapshot"])
+def test_a_damaged_or_missing_piece_is_named(chain: Chain, piece: str, is_missing: bool) -> None:
+    last = chain.read(25)
+    assert last.snapshot is not None
+    path = path_of(chain, key_of(23) if piece == "link" else last.snapshot.key)
+    path.write_bytes(path.read_bytes()[:-1])
+    if is_missing:
+        path.unlink()
+    with pytest.raises(StorageCorrupt, match=str(path)):
+        chain.state(last)
+    assert chain.state_at(18 * SECOND)[1].next_slot == 17
+
+
+def test_snapshots_without_links_are_not_an_empty_archive(chain: Chain) -> None:
+    chain.bucket.delete([key_of(number) for number in range(1, 31)])
+    with pytest.raises(StorageCorrupt, match="has only snapshots"):
+        chain.last()
+
+
+def test_retention_keeps_what_its_oldest_time_needs(chain: Chain) -> None:
+    chain.prune(chain.read(30), 25 * SECOND)
+    assert (chain.find(19), list(chain.snapshot_keys().values())) == (None, [20, 30])
+    assert chain.oldest(chain.read(30)).number == 20
+    assert chain.state_at(25 * SECOND)[1].next_slot == 24
+    with pytest.raises(ConfigurationError, match="begins at 1970-01-01T00:00:20"):
+        chain.state_at(19 * SECOND)
+    chain.prune(chain.read(30), 1000 * SECOND)
+    assert chain.state(chain.end().link).next_slot == 29
+
+
+def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) -> None:
+    paused = chain.read(12)
+    assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
+    chain.prune(chain.read(31), 2**62)
+    assert chain.append(replace(paused, number=13), paused).link.owner == OTHER
+    assert not chain.claim(RUN, None)
+
+
+def test_a_claim_fails_if_the_owner_has_written_since_and_is_safe_to_repeat(chain: Chain) -> None:
+    assert not chain.claim(OTHER, chain.read(29), (), snapshot_at(28, "f"))
+    for _ in range(2):
+        assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
+    assert chain.state(chain.end().link).ensemble == "f"
+
+
+def test_a_claim_from_disks_has_no_state_that_could_pass_for_an_empty_one(tmp_path: Path) -> None:
+    chain = Chain(f"file://{tmp_path}", "default")
+    assert chain.claim(RUN, None, is_restart=True)
+    with pytest.raises(StorageCorrupt, match="has no state"):
+        chain.state(chain.end().link)
+
+
+def test_a_store_without_put_if_absent_is_refused(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    def overwrite(self: Bucket, key: str, data: bytes) -> bool:
+        self.put(key, [data])
+        return True
+
+    monkeypatch.setattr(Bucket, "create", overwrite)
+    with pytest.raises(ConfigurationError, match="ignores put-if-absent"):
+        chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
+
+
+@pytest.mark.parametrize(
+    ("age_s", "watched_s", "is_stale"),
+    [(29, 29, False), (-99, 30, True), (100, 10, False), (100, 15, True), (300, 0, True)],
+)
+def test_a_difference_between_clocks_does_not_make_a_link_stale(age_s: int, watched_s: int, is_stale: bool) -> None:
+    assert ChainLink(1, LinkKind.LOG, RUN, 0, 0, 0).is_stale(watched_s, age_s * SECOND) == is_stale
+
+
+def test_links_keep_only_settings_that_are_numbers() -> None:
+    config = Config(session_ttl_s=3.0, max_objects=5, runtime_env={"env_vars": {"KEY": "secret"}})
+    assert replace(RUN, settings=numeric_settings(config)).config == replace(config, runtime_env={})
