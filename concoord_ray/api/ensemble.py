@@ -383,7 +383,8 @@ def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
     That takes a second or two. Raises ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if
     the ensemble has no archive; OutcomeUnknown if it is stopped meanwhile.
     """
-    await_archive(attachment_to(or_default(name)).client, timeout_s)
+    if stand_in() is None:  # A test's local ensemble has nothing to wait for.
+        await_archive(attachment_to(or_default(name)).client, timeout_s)
 
 
 def status(name: str | None = None) -> EnsembleStatus:

@@ -120,7 +120,7 @@ def recover(
 
     **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
     ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
-    fetched again, old sessions end within ``session_ttl_s`` and release what they held, and fencing tokens are higher
+    fetched again, old sessions end at once and release what they held, and fencing tokens are higher
     than all earlier ones. ``settings`` are as for ``init``; without any, the old ensemble's apply. ``progress`` is
     called with what is being done, how much of that is done, and the total.
 

@@ -64,7 +64,7 @@ class Archiver:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0
-        #: When the archive was last known to lack nothing, or this replica last followed.
+        #: When the archive was last known to lack nothing.
         self._complete_at_ns = time.time_ns()
         service.replica.truncation.archive_slot = 0
         if boot.config.storage and boot.history:
@@ -75,7 +75,10 @@ class Archiver:
         replica, writer, wall_ns = self._service.replica, self.writer, time.time_ns()
         if not (replica.is_leader or writer.is_over):
             writer.follow()
-            self.report, self._complete_at_ns = None, wall_ns
+            others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
+            if (leader := next(others, None)) is not None:  # If this replica leads next, the lag goes on from there.
+                self._complete_at_ns = wall_ns - int(1e9 * (leader.archive.lag_s if leader.archive else 0))
+            self.report = None
         else:
             if _LOG not in self._tasks and writer.may_look(now_s):
                 self._begin(_LOG, self._look())

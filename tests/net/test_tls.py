@@ -184,3 +184,17 @@ def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
 
     run(new_loop, main())
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
+
+
+def test_a_member_answers_a_knock_over_tls(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path) -> None:
+    use(monkeypatch, certificates)
+    contexts = handshake.from_environment()
+    assert contexts is not None
+
+    async def main() -> None:
+        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
+            address = await listener.start("127.0.0.1", 0)
+            assert await knock.answers(address, REPLICA.ensemble, 20.0)
+            assert not await knock.answers(address, "another", 20.0)
+
+    run(new_loop, main())

@@ -145,6 +145,22 @@ def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(a
     assert archived.last().owner == other
 
 
+@pytest.mark.parametrize(
+    "archived", [{"replicas": 2, "snapshot_log_bytes": 1 << 10, "truncate_slots": 8}], indirect=True
+)
+def test_a_replica_that_leads_next_goes_on_without_a_gap(archived: Archived) -> None:
+    archived.flush()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", refuse)
+        archived.add(200)
+        (leader,) = (each.member for each in archived.ensemble.directory().members if each.is_leader)
+        archived.ensemble.stop(Role.REPLICA, leader.index)
+        archived.add(1)
+    archived.flush()
+    assert archived.count() == 201
+    assert not any(archived.chain.read(number + 1).follows_gap for number in range(archived.last().number))
+
+
 def test_members_answer_only_while_they_run_and_for_their_own_ensemble(archived: Archived) -> None:
     archived.flush()
     last = archived.last()
