@@ -103,7 +103,7 @@ class ReplicaMonitor:
     def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
         """Log elections, view changes and quarantines since the last call."""
         if replica.view is not self._view:
-            if self._leads and self._view is not None:
+            if self._leads and self._view is not None and not replica.view.is_last:
                 log_event(EventKind.VIEW_CHANGE, self._boot.name, _view_change(self._view, replica.view))
             self._view = replica.view
         if replica.is_leader and not self._leads:

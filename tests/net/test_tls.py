@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, handshake, links
+from concoord_ray.net import connection, handshake, knock, links
 from concoord_ray.net.handshake import Address, RefusalReason
 from concoord_ray.net.links import Dialer, Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Recorder, Stranger, run, until
