@@ -58,6 +58,7 @@ nav:
       - docs/monitoring.md
       - SECURITY.md
       - docs/failures.md
+      - docs/undo.md
       - docs/speed.md
       - docs/limits.md
   - Develop:

@@ -25,6 +25,7 @@ from concoord_ray.api.handle import Handle as Handle
 from concoord_ray.api.handle import Method as Method
 from concoord_ray.api.recovery import backup as backup
 from concoord_ray.api.recovery import recover as recover
+from concoord_ray.api.recovery import restore as restore
 from concoord_ray.api.shipped import MultiLock as MultiLock
 from concoord_ray.cluster.members import EnsembleStatus as EnsembleStatus
 from concoord_ray.cluster.members import MemberStatus as MemberStatus

@@ -1,4 +1,4 @@
-"""Back up an ensemble, and start it again from a backup, a surviving replica or one node's disk.
+"""Back up an ensemble, start it again from what is left or from the past, and bring one object back.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
 is first written to a rescue file. Every later error names that file, and until the new ensemble runs, the ``Plan``
@@ -18,14 +18,20 @@ import tempfile
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 import ray
 
-from concoord_ray.api.ensemble import Ensemble, check_name, or_default, status
+from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, or_default, resume, status
+from concoord_ray.api.handle import Handle
+from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import NO_STATE, RunInfo
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster.driver_exit import watch_exit
@@ -39,14 +45,21 @@ from concoord_ray.cluster.members import (
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_replaced, find_saved, next_generation
-from concoord_ray.cluster.restoring import OnProgress, Restored, unloaded, unobserved
+from concoord_ray.cluster.restoring import OnProgress, Restored, replayed, step, unloaded, unobserved
 from concoord_ray.cluster.settings import config_of, with_environment
-from concoord_ray.disk.files import checked_target, machine_faults, make_directory, read_file, write_file
-from concoord_ray.disk.log_files import read_saved
-from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, QuorumLost
+from concoord_ray.disk.files import machine_faults, make_directory, read_file, write_file
+from concoord_ray.errors import (
+    CallTimeout,
+    ConcoordError,
+    ConfigurationError,
+    FrameTooLarge,
+    NoSuchObject,
+    ObjectExists,
+    Quarantined,
+    QuorumLost,
+)
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import ListObjects
+from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -56,6 +69,8 @@ logger = logging.getLogger(__name__)
 #: Timeout for fetching the state of a replica that has left the view because of a fault.
 _FAULTY_ANSWERS_S = 10.0
 _FILE_NAME = "state"
+#: An archive that reports no lag may still lack this much, given that clocks differ a little.
+_ARCHIVE_LAG_S = 5.0
 
 
 class _RecoveredState(NamedTuple):
@@ -68,21 +83,29 @@ class _RecoveredState(NamedTuple):
     file: Rescued | None = None
     #: Whether the state came from a replica's memory, so that stopping the old ensemble would destroy it.
     is_in_memory: bool = False
+    #: If the state came from an archive, that archive's last owner.
+    archived: RunInfo | None = None
 
 
-def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.0) -> int:
-    """Write the state of the whole ensemble to a file on this process's machine, while calls go on.
+def backup(
+    path: str | Path, name: str | None = None, *, timeout_s: float = 120.0, progress: OnProgress = unobserved
+) -> int:
+    """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
+
+    A URL names one object, as in ``s3://team/monday``, in any store that ``archive=`` takes. ``progress`` is called
+    with what is being done, how much of that is done, and the total, which is 0 while it is unknown.
 
     The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
     include. The file is written completely or not at all, and has a checksum. Safe to repeat.
 
     An object that cannot be pickled does not prevent the backup. A warning names it, and a recovery quarantines it.
 
-    Raises ConfigurationError, at once, if ``path`` cannot be written; QuorumLost if there is no leader; SnapshotFailed
-    if a replica cannot take a snapshot, as for lack of memory; CallTimeout if no replica returns its state in time.
+    Raises ConfigurationError, at once, if a file cannot be written at ``path``; ArchiveUnavailable if the store
+    refuses; QuorumLost if there is no leader; SnapshotFailed if a replica cannot take a snapshot, as for lack of
+    memory; CallTimeout if no replica returns its state in time.
     """
     check_has_members("backup()")
-    target, name = checked_target(path), or_default(name)
+    write, name = backup_writer(path), or_default(name)
     until_s = time.monotonic() + timeout_s
     attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     found = status(name)
@@ -94,11 +117,13 @@ def backup(path: str | Path, name: str | None = None, *, timeout_s: float = 120.
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
     plan = attachment_to(name).plan
-    _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+    with step(progress, "Taking a snapshot"):
+        _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+    with step(progress, "Writing the backup"):
+        write(data)
     head = snapshot_header(data)
-    write_file(target, data, ensemble=plan.ensemble, slot=head.next_slot)
     for gap in head.gaps:
-        logger.warning("the backup %s does not have the whole state of an object: %s", target, gap)
+        logger.warning("the backup %s does not have the whole state of an object: %s", path, gap)
     return head.next_slot
 
 
@@ -106,6 +131,7 @@ def recover(
     name: str | None = None,
     *,
     source: str | Path | None = None,
+    at: datetime | None = None,
     force: bool = False,
     timeout_s: float = 120.0,
     progress: OnProgress = unobserved,
@@ -113,19 +139,24 @@ def recover(
 ) -> Ensemble:
     """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
 
-    ``source`` is a file that ``concoord.backup`` wrote, or the directory of one replica. Without a ``source`` the state
-    is the most advanced one that a replica has in memory, or on any node's disk. After a ``shutdown``, or on a new
-    cluster, give ``storage=`` so that the disks are found. One disk has everything after an orderly stop, and all but
-    the last seconds after a crash.
+    ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. With ``at`` the
+    state is that of a moment in the archive, which is the ensemble's own unless there is a ``source``. A time without a
+    zone is local time.
+
+    With neither, the state is the most advanced one in a replica's memory, on any node's disk, or in the archive. After
+    a ``shutdown``, or on a new cluster, give ``storage=`` so that the disks are found. One disk has everything after an
+    orderly stop, and all but the last seconds after a crash.
 
     **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
     ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
-    fetched again, old sessions end at once and release what they held, and fencing tokens are higher
-    than all earlier ones. ``settings`` are as for ``init``; without any, the old ensemble's apply. ``progress`` is
-    called with what is being done, how much of that is done, and the total.
+    fetched again, old sessions end at once and release what they held, and fencing tokens are higher than all earlier
+    ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes to an
+    archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only read.
+    ``progress`` is as for ``backup``.
 
     Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` takes even
-    a healthy ensemble back to ``source``; the warning then says how many slots it loses.
+    a healthy ensemble back; the warning then says how many slots it loses. Raises StorageError, before anything is
+    stopped, if the source is damaged or cannot be read.
 
     If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
     from a replica's memory is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
@@ -133,26 +164,27 @@ def recover(
     """
     check_has_members("recover()")
     check_name(name := or_default(name))
-    given = with_environment(settings)
+    given, wall_ns = with_environment(settings), checked_time(at)
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
     old = records.find_plan(name)
+    if source is None and at is not None:
+        source = _own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
     if source is not None:
-        last = _state_in(source)
-        _refuse_if_healthy(old, force=force)
+        last = _earlier_state(name, old, source, wall_ns, progress, force=force)
     elif old is None:
         last = _state_on_disks(name, given.get("storage", ""), force=force)
     else:
         last = _furthest_state(old, until_s)
+    config = msgspec.structs.replace((old.config if old is not None else last.saved.config) or config_of(), **given)
+    if source is None and config.archive:
+        last = _archive_if_further(name, config.archive, last, progress, is_current=old is not None)
     known = unloaded(last.saved).generation  # This proves, before anything is stopped, that the snapshot can be read.
-    if old is not None:
-        config = config_of(**given) if settings else old.config
-    else:
-        config = msgspec.structs.replace(last.saved.config or config_of(), **given)
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
-    generation = next_generation((known, 0 if old is None else old.generation, on_disks), time.time())
+    others = (0 if each is None else each.generation for each in (old, last.archived))
+    generation = next_generation((known, on_disks, *others), time.time())
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
@@ -163,7 +195,72 @@ def recover(
         state = _take_over(plan, old, last.saved, until_s, progress)
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
     logger.warning(text, name, last.origin, state.end, undone)
+    if last.archived is not None and not config.archive:
+        logger.warning("%r writes to no archive, because recover() was given no archive=.", name)
     return Ensemble(plan)
+
+
+def restore(
+    name: str,
+    *,
+    at: datetime | None = None,
+    to: str | None = None,
+    source: str | Path | None = None,
+    namespace: str | None = None,
+    ensemble: str | None = None,
+    timeout_s: float = 120.0,
+    progress: OnProgress = unobserved,
+) -> Handle[Any]:
+    """Bring back the object called ``name`` as it was at the time ``at``, beside the running ones. Return its handle.
+
+    The copy is a new object called ``to``, by default ``name`` again. Nothing is held in it, no call waits in it, and
+    timers that have come due since then fire now. Objects that shared state with it are copied with it, without names.
+    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``.
+    A replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+
+    Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
+    Raises Quarantined if the object was quarantined then. It also does if the copy cannot be loaded; the copy then
+    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if it is larger than ``max_frame_bytes``.
+    """
+    check_has_members("restore()")
+    until_s, wall_ns = time.monotonic() + timeout_s, checked_time(at)
+    name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
+    if at is None and source is None:
+        raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
+    attachment = attachment_to(or_default(ensemble))
+    plan, client = attachment.plan, attachment.client
+    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
+        client.call(Lookup(to), readonly=True)
+        raise ObjectExists(f"An object called {to!r} exists. Delete it, or give another name as to=.")
+    source = _own_archive(plan.name, plan.config.archive) if source is None else source
+    _flush_if_recent(plan, source, wall_ns)
+    saved = read_source(source, plan.name, wall_ns, progress).saved
+    if saved.values:  # On a follower if there is one, so that calls are not slowed.
+        replicas = sorted(_living(status(plan.name)), key=lambda replica: replica.is_leader)
+        saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
+    with step(progress, "Adding the object"):
+        info = client.call(_reinstatement(saved, name, to, plan.config.max_payload_bytes))
+        return resume(Handle(plan.name, plan.ensemble, info))
+
+
+def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Reinstate:
+    """Return the command that adds the object ``name`` of a snapshot as ``to``."""
+    machine = unloaded(saved)
+    then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
+    if (info := machine.objects.find(name)) is None:
+        similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
+        advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
+        raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
+    members = machine.objects.group_of(info.object_id)
+    if case := next((each for each in machine.quarantined if each.object_id in members), None):
+        raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
+    command = machine.reinstatement(info, to)
+    if len(command.group) > most_bytes:
+        raise FrameTooLarge(
+            f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
+            f"changed. Start a second ensemble with recover('other', source=..., at=...), and copy from there."
+        )
+    return command
 
 
 def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
@@ -223,36 +320,52 @@ def _discard(rescued: Rescued) -> None:
         logger.warning("%s is not needed any more, and could not be deleted: %s", rescued, error)
 
 
-def checked_source(source: str | Path) -> Path:
-    """Return the path of a backup or of a replica's directory. Raises ConfigurationError if there is no such thing."""
-    if not isinstance(source, (str, Path)):
-        raise ConfigurationError(f"source={source!r}: give the path of a file that concoord.backup() wrote.")
-    path = Path(source)
-    if path.is_dir() and not path.absolute().name.startswith(f"{Role.REPLICA}-"):
-        raise ConfigurationError(
-            f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give a "
-            f"file that backup() wrote. The directory that an ensemble had as its storage is given as storage=."
-        )
-    if not path.exists():
-        raise ConfigurationError(f"source={str(source)!r}: there is no such file on this machine.")
-    return path
+def _own_archive(name: str, archive: str) -> str:
+    if not archive:
+        raise ConfigurationError(f"The ensemble {name!r} has no archive=. Give an archive or a backup as source=.")
+    return archive
 
 
-def _state_in(source: str | Path) -> _RecoveredState:
-    path = checked_source(source)
-    if not path.is_dir():
-        return _RecoveredState(SavedState.of(read_file(path)[1]), f"the backup {source}")
-    if (saved := read_saved(path)) is None:
-        raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from the first slot.")
-    return _RecoveredState(saved, str(source))
+def _earlier_state(
+    name: str, old: Plan | None, source: str | Path, wall_ns: int | None, progress: OnProgress, *, force: bool
+) -> _RecoveredState:
+    """Return the state in a source. Raises ConfigurationError if the ensemble is healthy, unless ``force`` is set."""
+    checked_source(source)
+    if old is not None and _is_healthy(gather_status(old)):
+        if not force:
+            raise ConfigurationError(
+                f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
+                f"the state to recover would be lost. If that is what you want, add force=True, or --force."
+            )
+        _flush_if_recent(old, source, wall_ns)
+    return _state_in(source, name, wall_ns, progress)
 
 
-def _refuse_if_healthy(old: Plan | None, *, force: bool) -> None:
-    if old is not None and not force and _is_healthy(gather_status(old)):
-        raise ConfigurationError(
-            f"The ensemble {old.name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
-            f"the state to recover would be lost. If that is what you want, add force=True, or --force to the command."
-        )
+def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> _RecoveredState:
+    found = read_source(source, name, wall_ns, progress)
+    return _RecoveredState(found.saved, found.origin, archived=found.owner)
+
+
+def _archive_if_further(
+    name: str, archive: str, last: _RecoveredState, progress: OnProgress, *, is_current: bool
+) -> _RecoveredState:
+    """Return the archive's state in place of ``last`` if it has more. The recovery will replace what it has.
+
+    Another ensemble in the archive has replaced the one of ``last``, unless that ``is_current`` in this cluster.
+    """
+    link = Chain(archive, name).last()
+    if link is None or link.next_slot == NO_STATE:
+        return last
+    is_further = link.next_slot > last.saved.next_slot if link.owner.ensemble == last.saved.ensemble else not is_current
+    return _state_in(archive, name, None, progress)._replace(file=last.file) if is_further else last
+
+
+def _flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
+    """If a source is the running ensemble's archive and may still lack the time to restore, wait until it has it."""
+    if plan.config.archive and checked_source(source) in (plan.config.archive, f"{plan.config.archive}/{plan.name}"):
+        lag_s = (status(plan.name).archive_lag_s or 0.0) + _ARCHIVE_LAG_S
+        if wall_ns is None or wall_ns / 1e9 > time.time() - lag_s:
+            flush(plan.name)
 
 
 def _is_healthy(found: EnsembleStatus) -> bool:
@@ -275,7 +388,7 @@ def _state_on_disks(name: str, storage: str, *, force: bool) -> _RecoveredState:
     if found is None:
         disks = f"no node has a replica's data in {storage}" if storage else "give storage= if it had one"
         raise ConfigurationError(
-            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup's file."
+            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup or an archive."
         )
     if found.can_restart and not force:
         raise ConfigurationError(
@@ -297,6 +410,8 @@ def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
     living = [(replica.index, replica.applied_slot) for replica in _living(found) if replica.applied_slot]
     if best is not None and all(slot <= best.saved.next_slot for _, slot in living):
         return best
+    if not living and old.config.archive and records.find_view(old) is not None:
+        return _state_in(old.config.archive, old.name, None, unobserved)
     if not living:
         why = "No replica of {name!r} is alive and has any state"
         if old.generation and records.find_view(old) is None:

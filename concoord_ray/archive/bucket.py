@@ -78,14 +78,14 @@ class Bucket:
             return False
         return True
 
-    def children(self, prefix: str) -> list[str]:
+    def children(self, prefix: str, *, only_folders: bool = False) -> list[str]:
         """Return the sorted names of the objects and folders directly under a prefix."""
         try:
             with self._request("list", prefix) as store:
                 found = store.list_with_delimiter(prefix)
         except FileNotFoundError:
             return []
-        paths = (*found["common_prefixes"], *(each["path"] for each in found["objects"]))
+        paths = (*found["common_prefixes"], *(each["path"] for each in found["objects"] if not only_folders))
         return sorted(path.rpartition("/")[2] for path in paths)
 
     def put(self, key: str, pieces: Sequence[bytes]) -> None:

@@ -24,7 +24,7 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray.api import ensemble, recovery
+from concoord_ray.api import ensemble
 from concoord_ray.cluster import members, records
 from concoord_ray.cluster.actors import find_nodes
 from concoord_ray.cluster.connecting import connect
@@ -64,8 +64,6 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_resume,
         _add_resize,
         _add_drain,
-        _add_backup,
-        _add_recover,
         _add_kill_session,
         _add_shutdown,
     ):
@@ -190,11 +188,12 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         metavar="N",
         help="also require that it survives the loss of N nodes",
     )
-    _add_timeout(parser, "--wait-ready waits so long")
+    add_timeout(parser, "--wait-ready waits so long")
     parser.set_defaults(run=_status)
 
 
-def _add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
+def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
+    """Add the option ``--timeout``, with this help."""
     parser.add_argument(
         "--timeout",
         type=_between(float, 0, 86400),
@@ -588,7 +587,7 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")
     parser.add_argument("--undo", action="store_true", help="let the node have members again")
-    _add_timeout(parser, "wait so long")
+    add_timeout(parser, "wait so long")
     parser.set_defaults(run=_drain)
 
 
@@ -601,64 +600,6 @@ def _drain(options: argparse.Namespace) -> int:
     else:
         members.drain(node_id, options.timeout)
     print(f"Node {node_id[:_NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")
-    return 0
-
-
-def _add_backup(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
-        "backup",
-        parents=[anywhere],
-        help="write the state of an ensemble to a file",
-        description="Write everything that an ensemble has acknowledged by now to one file of this machine, while "
-        "calls continue. It is there as a whole or not at all. 'concoord recover --source FILE' starts again from it.",
-    )
-    parser.add_argument("path", metavar="FILE", help="replaced if it is there")
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
-    parser.set_defaults(run=_backup)
-
-
-def _backup(options: argparse.Namespace) -> int:
-    """Write the backup."""
-    connect(options.address)
-    existing_plan(options.name)
-    slot = recovery.backup(options.path, options.name)
-    print(f"Ensemble {options.name!r} is in {options.path}, as it was at slot {slot}.")
-    return 0
-
-
-def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
-        "recover",
-        parents=[anywhere],
-        help="start again from a replica that is left, or from a backup",
-        description="Start again after a majority of the acceptors was lost for good: from the replica that has come "
-        "furthest, or from a backup. What was acknowledged after that state is lost. Without --source it is "
-        "refused for an ensemble that is healthy; with --source such an ensemble goes back to the state of the "
-        "file, which needs --force. Get new handles afterwards; fencing tokens are above all that were ever "
-        "given.",
-    )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
-    parser.add_argument("--source", metavar="FILE", help="a backup; by default the replica that has come furthest")
-    parser.add_argument(
-        "--storage",
-        metavar="DIRECTORY",
-        help="keep everything on the disks of the nodes, in this directory of each; by default where the old ensemble "
-        "kept it, and without storage if nothing of that runs any more",
-    )
-    parser.add_argument(
-        "--force", action="store_true", help="go back to the state of --source although the ensemble is healthy"
-    )
-    parser.set_defaults(run=_recover)
-
-
-def _recover(options: argparse.Namespace) -> int:
-    """Recover the ensemble."""
-    if options.source is not None:
-        recovery.checked_source(options.source)
-    connect(options.address)
-    settings: dict[str, Any] = {} if options.storage is None else {"storage": options.storage}
-    recovered = recovery.recover(options.name, source=options.source, force=options.force, **settings)
-    print(f"Ensemble {options.name!r} runs again, as {recovered.id}.")
     return 0
 
 

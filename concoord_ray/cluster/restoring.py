@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 import ray
@@ -34,6 +35,14 @@ OnProgress = Callable[[str, int, int], None]
 
 def unobserved(_what: str, _done: int, _total: int) -> None:
     """Ignore progress."""
+
+
+@contextmanager
+def step(progress: OnProgress, what: str) -> Iterator[None]:
+    """Report the beginning and the end of work whose progress cannot be measured."""
+    progress(what, 0, 0)
+    yield
+    progress(what, 1, 1)
 
 
 class Restored(NamedTuple):

@@ -15,7 +15,15 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from concoord_ray.disk.files import machine_faults, newest_first, read_file, slot_of, sync, sync_directory
+from concoord_ray.disk.files import (
+    machine_faults,
+    newest_first,
+    open_privately,
+    read_file,
+    slot_of,
+    sync,
+    sync_directory,
+)
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment, decode_segments, encode_segment
@@ -54,7 +62,7 @@ class LogFiles:
         if self._path is None or segment.first_slot != self._next_slot:
             self.end_file()
             self._path = self._directory / f"log-{segment.first_slot:020}"
-        with machine_faults(self._path), open(self._path, "ab", opener=_open) as file:
+        with machine_faults(self._path), open(self._path, "ab", opener=open_privately) as file:
             file.write(encode_segment(segment))
         self._next_slot, self._is_synced = segment.next_slot, False
 
@@ -115,7 +123,3 @@ def _segments(directory: Path, slot: int) -> Iterator[Segment]:
 
 def _oldest_first(directory: Path) -> list[Path]:
     return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
-
-
-def _open(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import recovery
-from concoord_ray.cli import main, make_parser, operate
+from concoord_ray.cli import main, make_parser, saved_state
 from concoord_ray.cluster.settings import config_of
 
 #: Each subcommand with its required arguments.
@@ -27,6 +27,7 @@ SUBCOMMANDS = (
     ["resize", "--replicas", "2"],
     ["backup", "file"],
     ["recover"],
+    ["restore", "ledger", "--at", "10m ago"],
     ["shutdown"],
 )
 
@@ -140,12 +141,12 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
     """A relative path is relative to the command's working directory, not to that of the roles."""
     asked: list[str] = []
 
-    def recovered(_: str, *, source: str | None, force: bool, **settings: Any) -> SimpleNamespace:
-        asked.append(config_of(**settings).storage)
+    def recovered(_: str, *, storage: str | None, **__: Any) -> SimpleNamespace:
+        asked.append(config_of(storage=storage).storage)
         return SimpleNamespace(id="e")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(operate, "connect", lambda _: None)
+    monkeypatch.setattr(saved_state, "connect", lambda _: None)
     monkeypatch.setattr(recovery, "recover", recovered)
     for more in ([], ["--storage", "data"]):
         assert main(["recover", "--name", "x", *more]) == 0

@@ -39,6 +39,7 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.protocol.commands import Outcome, Verdict, decode_refusal
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.saved import SavedState
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.threadingobject import (
     DBarrier,
@@ -356,11 +357,11 @@ class AnyDiskRestoresAPrefix:
     Soon after all is healed, that prefix has all that the replica has executed.
     """
 
-    def check(self, directory: Path, decided: Mapping[int, bytes]) -> int:
-        """Check the state in a directory, and return the slot at which it ends."""
-        saved = read_saved(directory)
-        if saved is None:
-            return 0
+    def check(self, directory: Path, decided: Mapping[int, bytes], least: int = 0) -> int:
+        """Check the state in a directory, and return the slot at which it ends, which must be ``least`` or more."""
+        saved = read_saved(directory) or SavedState("")
+        if saved.next_slot < least:
+            raise Broken(self, f"{directory.name} has had all below slot {least}, and now ends at {saved.next_slot}")
         if saved.first_slot and saved.first_slot - 1 not in decided:
             raise Broken(self, f"{directory.name} has a snapshot of slot {saved.first_slot}, beyond the decided log")
         for slot, value in enumerate(saved.values, saved.first_slot):

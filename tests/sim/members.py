@@ -19,6 +19,7 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.scratch import JOURNAL_NAME, Journal, ScratchSnapshots
 from concoord_ray.disk.scratch import _write_frame as real_write_frame
 from concoord_ray.errors import StorageCorrupt, StorageError
@@ -34,6 +35,7 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Vie
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import CloseSession, Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
@@ -156,6 +158,23 @@ class WatchedSnapshots(SnapshotFiles):
         if not self._is_closed:
             self._is_closed = True
             super().close()
+
+
+class WatchedLogFiles(LogFiles):
+    """The log files of a replica. No step may shorten what its directory restores."""
+
+    def append(self, segment: Segment) -> None:
+        before = self._reach()
+        super().append(segment)
+        self._reach(segment.next_slot if before >= segment.first_slot else before)
+
+    def drop_below(self, slot: int) -> None:
+        before = self._reach()
+        super().drop_below(slot)
+        self._reach(before)
+
+    def _reach(self, least: int = 0) -> int:
+        return AnyDiskRestoresAPrefix().check(self._directory, Process.current.watch.slots.decided, least)
 
 
 class WatchedJournal(Journal):
@@ -347,6 +366,7 @@ WATCHED: dict[Any, Any] = {
     Acceptor: WatchedAcceptor,
     DurableStorage: WatchedStorage,
     SnapshotFiles: WatchedSnapshots,
+    LogFiles: WatchedLogFiles,
     Journal: WatchedJournal,
     real_write_frame: _write_frame,
     ScratchSnapshots: WatchedScratchSnapshots,

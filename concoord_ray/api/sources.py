@@ -1,0 +1,144 @@
+"""Read saved state from wherever a user says that it is, and write backups.
+
+A **source** is a backup's file or URL, the directory of one replica, or the URL of an archive.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from concoord_ray.archive.bucket import Bucket, checked_url, is_url
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import ChainLink, RunInfo
+from concoord_ray.cluster.restoring import OnProgress, step
+from concoord_ray.disk.files import checked_target, file_pieces, parse_file, read_file, write_file
+from concoord_ray.disk.log_files import read_saved
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.snapshots import header
+
+#: A time counts as the future only beyond this, because the clocks of machines differ a little.
+_FUTURE_S = 5.0
+
+
+class SourceState(NamedTuple):
+    """The state in a source."""
+
+    saved: SavedState
+    #: What the source is, for messages.
+    origin: str
+    #: For an archive, its last owner, which may have come after this state.
+    owner: RunInfo | None = None
+
+
+def checked_source(source: str | Path) -> str | Path:
+    """Return a source's URL or path. Raises ConfigurationError if it cannot be one. A URL is not looked up yet."""
+    if is_url(source):
+        return checked_url(source, "source")
+    if not isinstance(source, (str, Path)):
+        raise ConfigurationError(f"source={source!r}: give the path or URL of a backup, or the URL of an archive.")
+    path = Path(source)
+    if path.is_dir() and not path.absolute().name.startswith(f"{Role.REPLICA}-"):
+        raise ConfigurationError(
+            f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give an "
+            f"archive as file://{path.absolute()}, and the directory that was an ensemble's storage as storage=."
+        )
+    if not path.exists():
+        raise ConfigurationError(f"source={str(source)!r}: there is no such file on this machine.")
+    return path
+
+
+def checked_time(at: datetime | None) -> int | None:
+    """Return ``at`` as wall time. Without a time zone it is local time. Raises ConfigurationError."""
+    if at is None:
+        return None
+    if not isinstance(at, datetime):
+        raise ConfigurationError(f"at={at!r}: give a datetime, such as datetime.now() - timedelta(minutes=10).")
+    wall_ns = round(at.timestamp() * 1e6) * 1000
+    if at.timestamp() > time.time() + _FUTURE_S:
+        raise ConfigurationError(f"at={time_text(wall_ns)} is in the future. A time without a zone is local time.")
+    return wall_ns
+
+
+def read_source(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
+    """Return the state in a source: as it was at a wall time, or else the latest. ``name`` is the ensemble's.
+
+    Raises ConfigurationError if there is no such state, and StorageError if it is damaged or cannot be read.
+    """
+    source = checked_source(source)
+    found = _find_at_url(source, name) if isinstance(source, str) else source
+    if isinstance(found, tuple):
+        chain, last = found
+        saved = chain.state(last, progress) if wall_ns is None else chain.state_at(wall_ns, progress)[1]
+        return SourceState(saved, f"the archive {chain}", last.owner)
+    if wall_ns is not None:
+        raise ConfigurationError(f"at= needs an archive, and {source} has only one state. Leave at= out to take that.")
+    if isinstance(found, Path) and found.is_dir():
+        if (in_directory := read_saved(found)) is None:
+            raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from slot 0.")
+        return SourceState(in_directory, str(source))
+    with step(progress, "Reading the backup"):
+        _, snapshot = read_file(found) if isinstance(found, Path) else parse_file(found(), str(source))
+    return SourceState(SavedState.of(snapshot), f"the backup {source}")
+
+
+def _find_at_url(url: str, name: str) -> tuple[Chain, ChainLink] | Callable[[], bytes]:
+    """Return the archive at a URL with its last link, or a function that downloads the backup there.
+
+    The URL of an archive is what ``archive=`` was, or that and the name of an ensemble. A store may refuse to show the
+    places where nothing is, so its errors count only if nothing is found.
+    """
+    parent, key = _split(url)
+    errors = []
+    for chain in (Chain(url, name), *([Chain(parent, key)] if key else [])):
+        try:
+            if (last := chain.last()) is not None:
+                return chain, last
+        except ArchiveUnavailable as error:
+            errors.append(error)
+    try:
+        if key and Bucket(parent).exists(key):
+            return lambda: Bucket(parent).get(key) or b""
+    except ArchiveUnavailable as error:
+        errors.append(error)
+    raise (
+        errors[0]
+        if errors
+        else ConfigurationError(
+            f"source={url!r}: there is no backup there, and no archive of an ensemble called {name!r}. "
+            f"'concoord archive {url}' lists the archives."
+        )
+    )
+
+
+def backup_writer(target: str | Path) -> Callable[[bytes], None]:
+    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if it cannot be written there."""
+    if not is_url(target):
+        return partial(_write_file, checked_target(target))
+    parent, key = _split(checked_url(target, "path"))
+    if not key or str(target).endswith("/"):
+        raise ConfigurationError(f"path={target!r}: add the name of the object to write, as in s3://team/monday.")
+    return partial(_upload, Bucket(parent), key)
+
+
+def _write_file(path: Path, snapshot: bytes) -> None:
+    head = header(snapshot)
+    write_file(path, snapshot, ensemble=head.ensemble, slot=head.next_slot)
+
+
+def _upload(bucket: Bucket, key: str, snapshot: bytes) -> None:
+    head = header(snapshot)
+    bucket.put(key, file_pieces(snapshot, ensemble=head.ensemble, slot=head.next_slot))
+
+
+def _split(url: str) -> tuple[str, str]:
+    """Split a URL at its last slash. The second part is empty if the URL is that of a whole bucket."""
+    scheme, _, rest = url.partition("://")
+    parent, slash, key = rest.rpartition("/")
+    return (f"{scheme}://{parent or '/'}", key) if slash else (url, "")

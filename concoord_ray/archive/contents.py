@@ -1,0 +1,88 @@
+"""Describe what archives hold: which times can be restored, from which snapshots, and who owns them."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
+from concoord_ray.errors import StorageCorrupt
+
+#: The number of links that are downloaded at once.
+_AT_ONCE = 16
+
+
+class ListedSnapshot(msgspec.Struct, frozen=True):
+    """A snapshot in an archive. Its URL can be given wherever that of a backup can."""
+
+    url: str
+    slot: int
+    #: About when it was taken. Empty if the link after it is damaged or not written yet.
+    time: str
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """The archive of one ensemble. Times are ISO 8601, in UTC."""
+
+    name: str
+    url: str
+    #: The earliest and the latest time that can be restored. Both are empty while the archive has no state.
+    earliest: str
+    latest: str
+    #: The periods in between that cannot be restored, because the log could not be uploaded.
+    gaps: tuple[tuple[str, str], ...]
+    next_slot: int
+    #: Whether the last owner has ended in order. If not, when it last gave a sign of life, and its members' hosts.
+    is_released: bool
+    last_written: str
+    hosts: tuple[str, ...]
+    snapshots: tuple[ListedSnapshot, ...]
+    #: What is wrong with the pieces that this listing has read. It does not read them all.
+    faults: tuple[str, ...]
+
+
+def list_archives(url: str, name: str | None = None) -> list[Contents]:
+    """Describe the archives of all ensembles under a URL, or that of one. Raises StorageError."""
+    names = Bucket(url).children("", only_folders=True) if name is None else [name]
+    chains = {each: Chain(url, each) for each in names}
+    return [_contents(each, chain, last) for each, chain in chains.items() if (last := chain.last()) is not None]
+
+
+def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
+    faults: list[str] = []
+
+    def read(number: int) -> ChainLink | None:
+        try:
+            return msgspec.structs.replace(chain.read(number), log=b"") if number <= last.number else None
+        except StorageCorrupt as error:
+            faults.append(str(error))
+            return None
+
+    keys, oldest = chain.snapshot_keys(), chain.oldest(last)
+    with ThreadPoolExecutor(_AT_ONCE, "concoord-archive") as pool:
+        links = dict(zip(keys, pool.map(read, keys.values()), strict=True))
+    after_gaps = {each.number: each for each in links.values() if each and each.follows_gap}
+    before_gaps = ((read(number - 1), link) for number, link in after_gaps.items() if number > oldest.number)
+    gaps = tuple((time_text(before.as_of_ns), time_text(link.as_of_ns)) for before, link in before_gaps if before)
+    if last.snapshot is not None and last.snapshot.key not in keys:
+        faults.append(f"{chain.bucket.url_of(last.snapshot.key)} is missing.")
+    has_state = last.next_slot != NO_STATE
+    return Contents(
+        name,
+        str(chain),
+        time_text(oldest.as_of_ns) if has_state else "",
+        time_text(last.as_of_ns) if has_state else "",
+        gaps,
+        max(0, last.next_slot),
+        last.kind is LinkKind.RELEASE,
+        time_text(last.wall_ns),
+        tuple(sorted({each.host for each in last.members})),
+        tuple(
+            ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(link.wall_ns) if link else "")
+            for key, link in links.items()
+        ),
+        tuple(sorted(faults)),
+    )

@@ -1,0 +1,207 @@
+"""The commands that save state and bring it back: ``backup``, ``recover``, ``restore`` and ``archive``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta, timezone
+from functools import partial
+from typing import Any
+
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+from concoord_ray.api import ensemble, recovery, sources
+from concoord_ray.archive.bucket import checked_url
+from concoord_ray.archive.contents import Contents, list_archives
+from concoord_ray.cli.operate import add_options, add_timeout, columns, existing_plan, show
+from concoord_ray.cluster.connecting import connect
+from concoord_ray.cluster.restoring import OnProgress
+from concoord_ray.cluster.settings import variable_of
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.logs import printable
+
+_AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
+_UNITS = {"s": "seconds", "m": "minutes", "min": "minutes", "h": "hours", "d": "days"}
+#: The text of ``archive`` shows this many snapshots, the newest; ``--json`` has all.
+_SHOWN_SNAPSHOTS = 5
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommands."""
+    for add in (_add_backup, _add_recover, _add_restore):
+        add(subparsers, anywhere)
+    _add_archive(subparsers)
+
+
+@contextmanager
+def progress_bars() -> Iterator[OnProgress]:
+    """Draw one bar for each step of slow work on standard error, if that is a terminal."""
+    console = Console(stderr=True)
+    parts = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
+    bars = Progress(*parts, console=console, disable=not console.is_terminal, redirect_stdout=False)
+    steps: dict[str, TaskID] = {}
+
+    def advance(what: str, done: int, total: int) -> None:
+        if what not in steps:
+            steps[what] = bars.add_task(what, total=total or None)
+        bars.update(steps[what], completed=done, total=total or None)
+
+    if not console.is_terminal:  # Even a disabled bar prints an empty line when it stops.
+        yield advance
+        return
+    with bars:
+        yield advance
+
+
+def moment(text: str) -> datetime:
+    """Parse the value of ``--at``."""
+    try:
+        if ago := _AGO.fullmatch(text.strip()):
+            return datetime.now(timezone.utc) - timedelta(**{_UNITS[ago[2]]: float(ago[1])})
+        return datetime.fromisoformat(re.sub("Z$", "+00:00", text.strip()))
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError(f"{text!r}: give a time such as 2026-03-01T14:05:00Z, or '10m ago'") from None
+
+
+def _add_at(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--at",
+        type=moment,
+        metavar="TIME",
+        help="a moment that the archive has: '10m ago', or as in 2026-03-01T14:05:00Z; without a zone it is local time",
+    )
+
+
+def _add_backup(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    parser = subparsers.add_parser(
+        "backup",
+        parents=[anywhere],
+        help="write the state of an ensemble to a file or a bucket",
+        description="Write everything that an ensemble has acknowledged by now to one file of this machine, or to one "
+        "object of a bucket, while calls continue. It is there as a whole or not at all. 'concoord recover --source' "
+        "starts again from it.",
+    )
+    parser.add_argument("path", metavar="FILE_OR_URL", help="as in s3://team/monday; replaced if it is there")
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
+    add_timeout(parser, "give up after this long")
+    parser.set_defaults(run=_backup)
+
+
+def _backup(options: argparse.Namespace) -> int:
+    """Write the backup."""
+    connect(options.address)
+    existing_plan(options.name)
+    with progress_bars() as progress:
+        slot = recovery.backup(options.path, options.name, timeout_s=options.timeout, progress=progress)
+    print(f"Ensemble {options.name!r} is in {options.path}, as it was at slot {slot}.")
+    return 0
+
+
+def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    parser = subparsers.add_parser(
+        "recover",
+        parents=[anywhere],
+        help="start again from what is left, from a backup, or from a moment in the past",
+        description="Start again after a majority of the acceptors was lost for good, from the replica or the disk "
+        "that has come furthest. Or go back to a backup, or to a moment in an archive; a healthy ensemble does that "
+        "only with --force. What was acknowledged after that state is lost. Get new handles afterwards; fencing tokens "
+        "are above all that were ever given.",
+    )
+    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
+    parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup, an archive, or the directory of a replica")
+    _add_at(parser)
+    parser.add_argument(
+        "--storage",
+        metavar="DIRECTORY",
+        help="the directory on each node in which to look for data, and to keep them; by default the old ensemble's",
+    )
+    parser.add_argument("--archive", metavar="URL", help="the archive to write to; by default the old ensemble's")
+    parser.add_argument("--force", action="store_true", help="recover although the ensemble does not need it")
+    add_timeout(parser, "give up after this long")
+    parser.set_defaults(run=_recover)
+
+
+def _recover(options: argparse.Namespace) -> int:
+    """Recover the ensemble."""
+    if options.source is not None:
+        sources.checked_source(options.source)
+    connect(options.address)
+    given = {name: getattr(options, name) for name in ("source", "at", "force", "storage", "archive")}
+    with progress_bars() as progress:
+        recovered = recovery.recover(options.name, timeout_s=options.timeout, progress=progress, **given)
+    print(f"Ensemble {options.name!r} runs again, as {recovered.id}.")
+    return 0
+
+
+def _add_restore(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    parser = subparsers.add_parser(
+        "restore",
+        parents=[anywhere],
+        help="bring one object back as it was, beside the running others",
+        description="Add a copy of one object, as it was at a moment in the ensemble's archive or in a backup. All "
+        "other objects go on as they are. Nothing is held in the copy, and no call waits in it.",
+    )
+    parser.add_argument("object", metavar="OBJECT", help="the name that it had")
+    _add_at(parser)
+    parser.add_argument("--to", metavar="NEW_NAME", help="by default its old name, which must be free")
+    parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup or an archive; by default the ensemble's")
+    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
+    add_timeout(parser, "give up after this long")
+    parser.set_defaults(run=_restore)
+
+
+def _restore(options: argparse.Namespace) -> int:
+    """Restore the object."""
+    if options.source is not None:
+        sources.checked_source(options.source)
+    connect(options.address)
+    existing_plan(options.name)
+    given = {name: getattr(options, name) for name in ("at", "to", "source")}
+    with progress_bars() as progress:
+        recovery.restore(options.object, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
+    print(f"Object {options.object!r} is back, as {options.to or options.object!r}.")
+    return 0
+
+
+def _add_archive(subparsers: Any) -> None:
+    parser = subparsers.add_parser(
+        "archive",
+        help="list what an archive holds",
+        description="List the ensembles in an archive: the times that can be restored, the snapshots, and the owner. "
+        "It needs no cluster.",
+    )
+    parser.add_argument("url", metavar="URL", nargs="?", help=f"default: ${variable_of('archive')}")
+    parser.add_argument("--name", help="only this ensemble")
+    add_options(parser)
+    parser.set_defaults(run=_archive)
+
+
+def _archive(options: argparse.Namespace) -> int:
+    """Print the contents of the archive."""
+    url = options.url or os.environ.get(variable_of("archive"), "").strip()
+    if not url:
+        raise ConfigurationError(f"Give the URL of an archive, or set {variable_of('archive')}.")
+    url = checked_url(url, "URL")
+    found = show(options, partial(list_archives, url, options.name), lambda all_: "\n\n".join(map(_as_text, all_)))
+    if not found:
+        raise ConfigurationError(f"{url} has no archive{f' of {options.name!r}' if options.name else ''}.")
+    return int(any(each.faults for each in found))
+
+
+def _as_text(contents: Contents) -> str:
+    owner = f"on {', '.join(contents.hosts)}, last sign of life at {contents.last_written}"
+    restores = f"from {contents.earliest} to {contents.latest}, which is slot {contents.next_slot}"
+    shown = contents.snapshots[-_SHOWN_SNAPSHOTS:]
+    rows = [
+        ("owner", f"none: released at {contents.last_written}" if contents.is_released else owner),
+        ("restores", restores if contents.latest else "nothing yet"),
+        *(("but not", f"from {begin} to {end}") for begin, end in contents.gaps),
+        ("snapshots", f"{len(contents.snapshots)}{', the newest are' if len(shown) < len(contents.snapshots) else ''}"),
+        *(("", f"{each.time}  slot {each.slot}  {each.url}".strip()) for each in shown),
+        *(("damage", fault) for fault in contents.faults),
+    ]
+    return "\n".join([f"Ensemble {contents.name!r} in {printable(contents.url)}", *columns(rows, "  ")])

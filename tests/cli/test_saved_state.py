@@ -1,0 +1,36 @@
+"""The commands for saved state read times as people write them, and show their progress only on a terminal."""
+
+from __future__ import annotations
+
+import argparse
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+
+import pytest
+
+from concoord_ray.cli import main
+from concoord_ray.cli.saved_state import moment, progress_bars
+
+
+def test_a_time_is_iso_8601_or_a_duration_ago() -> None:
+    assert moment("2026-03-01T14:05:00Z") == datetime(2026, 3, 1, 14, 5, tzinfo=timezone.utc)
+    before = datetime.now(timezone.utc)
+    assert before <= moment("1.5h ago") + timedelta(minutes=90) <= datetime.now(timezone.utc)
+    with pytest.raises(argparse.ArgumentTypeError, match="10m ago"):
+        moment("noon")
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_is_drawn_only_on_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_terminal: bool
+) -> None:
+    monkeypatch.setattr("rich.console.Console.is_terminal", is_terminal)
+    with progress_bars() as progress:
+        progress("Replaying the log", 1, 4)
+    said = capsys.readouterr()
+    assert (said.out, "Replaying the log" in said.err, "25%" in said.err) == ("", is_terminal, is_terminal)
+
+
+def test_listing_a_place_without_an_archive_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["archive", f"file://{tmp_path}"]) == 2
+    assert f"file://{tmp_path} has no archive" in capsys.readouterr().err
