@@ -7,6 +7,7 @@ optional and starts native threads.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -26,6 +27,8 @@ _FILE = "file://"
 _PART_BYTES = 16 << 20
 #: Few retries, so that a failure is soon reported. The callers try again.
 _RETRY: Any = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
+#: A user and a password, or a query.
+_CREDENTIALS = re.compile(r"^[^/]*:.*@|\?")
 
 
 def is_url(text: object) -> bool:
@@ -36,12 +39,24 @@ def is_url(text: object) -> bool:
 def checked_url(url: object, setting: str = "archive") -> str:
     """Return the URL without a final slash. Raises ConfigurationError if it is of no object store that is supported."""
     scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
+    if scheme != "file" and _CREDENTIALS.search(rest):
+        raise ConfigurationError(
+            f"{setting}: give a URL without a password and without a query, because it appears in logs. Credentials "
+            f"come from the cloud's environment variables, or from the machine's role."
+        )
     if scheme not in _SCHEMES or not rest.strip("/") or rest.startswith("/") != (scheme == "file"):
         raise ConfigurationError(
             f"{setting}={url!r}: give s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or "
             f"file:///absolute/path."
         )
     return f"{scheme}://{rest.rstrip('/')}"
+
+
+def _reason_of(error: Exception) -> str:
+    """Return what went wrong, for logs. The rest of a store's answer may quote the request's token or signature."""
+    text, *body = re.split(r"<\?xml|<Error", str(error).partition("Debug source:")[0], maxsplit=1)
+    told = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
+    return " ".join(f"{text} {': '.join(told)}".split()).rstrip(".")
 
 
 class Bucket:
@@ -141,9 +156,10 @@ class Bucket:
             may_lack = verb != "write" and (verb != "list" or self._directory is not None)
             if isinstance(error, FileNotFoundError) and may_lack and "NoSuchBucket" not in str(error):
                 raise
-            reason = " ".join(str(error).partition("Debug source:")[0].split()).rstrip(".")
             advice = "the directory" if self._directory else "the URL, the credentials, the region and the network"
-            raise ArchiveUnavailable(f"Cannot {verb} {self.url_of(key)}: {reason}. Check {advice}.") from error
+            raise ArchiveUnavailable(
+                f"Cannot {verb} {self.url_of(key)}: {_reason_of(error)}. Check {advice}."
+            ) from None
 
     def _open(self) -> ObjectStore:
         from obstore.store import LocalStore, from_url  # noqa: PLC0415

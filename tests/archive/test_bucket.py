@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import threading
+import traceback
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -70,6 +73,37 @@ def test_a_refusal_is_not_an_empty_archive(s3: S3Server, monkeypatch: pytest.Mon
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(ArchiveUnavailable, match=r"Cannot list s3://team/state/default/log.*403.*credentials"):
         Chain(s3.url, "default").last()
+
+
+class ExpiredToken(BaseHTTPRequestHandler):
+    """Answers as S3 does when a session has expired: it quotes the token."""
+
+    def do_GET(self) -> None:
+        token = self.headers["x-amz-security-token"]
+        body = f"<Error><Code>ExpiredToken</Code><Message>It has expired.</Message><Token-0>{token}</Token-0></Error>"
+        self.wfile.write(f"HTTP/1.0 400 Bad Request\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+
+
+def test_an_error_has_the_stores_reason_and_no_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    token = uuid.uuid4().hex
+    with HTTPServer(("127.0.0.1", 0), ExpiredToken) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+            monkeypatch.setenv(variable, token)
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        with pytest.raises(
+            ArchiveUnavailable, match=r"400 Bad Request: ExpiredToken: It has expired\. Check"
+        ) as raised:
+            Bucket("s3://team/state").get("key")
+    assert token not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("url", ["s3://key:hid/den@team/x", "az://team/x?sig=hidden", "https://host/x?sig=hidden"])
+def test_a_url_with_credentials_is_refused_and_not_repeated(url: str) -> None:
+    with pytest.raises(ConfigurationError, match="without a password") as raised:
+        checked_url(url)
+    assert "hid" not in str(raised.value)
 
 
 def test_without_obstore_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
