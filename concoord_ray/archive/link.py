@@ -76,8 +76,8 @@ class SnapshotRef(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """The name of its object."""
-        return f"snapshots/{self.first_link:012}-{self.slot}-{self.run_id}"
+        """The name of its object. With the time in it, a deposed leader's late upload replaces no other snapshot."""
+        return f"snapshots/{self.first_link:012}-{self.slot}-{self.run_id}-{self.wall_ns}"
 
 
 class Contact(NamedTuple):

@@ -25,6 +25,8 @@ _UPLOAD_RETRY_S = 3.0
 _SNAPSHOT_INTERVAL_S = 10.0
 #: A link has about this much of the log at most. If more is waiting, the next link follows at once.
 _LINK_BYTES = 16 << 20
+#: The limit after a failure. Gathering a full link for each attempt would hold up calls throughout an outage.
+_RETRY_BYTES = 64 << 10
 #: So many slots, or so many links, make a snapshot of a small state due, however small they are.
 _SLOTS, _LINKS = 16384, 512
 #: The log that is kept for the archive is at most this part of the log's limit.
@@ -132,7 +134,7 @@ class ChainWriter:
         if new is not None and not continues and new.slot >= last.next_slot:
             link = replace(link, as_of_ns=new.wall_ns, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
             continues = new.slot >= log.first_slot
-        page = log.page(link.next_slot, _LINK_BYTES) if continues else []
+        page = log.page(link.next_slot, _RETRY_BYTES if self._has_failed else _LINK_BYTES) if continues else []
         values = tuple([each.value for each in page if each.slot < applied_slot])
         segment = Segment(self._run.ensemble, link.next_slot, values)
         is_complete = continues and segment.next_slot >= applied_slot >= replica.leader.adopted_below

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray import Counter
+from concoord_ray import Counter, Map
 from concoord_ray.archive import writer
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
@@ -108,6 +109,34 @@ def test_calls_go_on_in_an_outage_with_a_bounded_log_and_the_gap_is_named(archiv
     archived.await_report(lambda report: report.lag_s == 0 and not report.error)
     with pytest.raises(ConcoordError, match="has a gap from"):
         archived.chain.state_at(within_ns)
+
+
+def test_attempts_in_an_outage_carry_little_of_the_log(archived: Archived) -> None:
+    sizes: queue.SimpleQueue[int] = queue.SimpleQueue()
+
+    def refuse_and_measure(_bucket: Bucket, _key: str, data: bytes) -> None:
+        sizes.put(len(data))
+        refuse()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", refuse)
+        items = archived.ensemble.create(Map).object_id
+        archived.await_report(lambda report: report.error)
+        for _ in range(50):
+            archived.ensemble.client.call(calling(items, "put", "key", bytes(20_000)))
+        patch.setattr(Bucket, "create", refuse_and_measure)
+        assert max(sizes.get(timeout=PATIENCE_S) for _ in range(2)) < 100_000
+    archived.flush()
+
+
+def test_a_late_upload_of_the_same_slot_replaces_no_snapshot(archived: Archived) -> None:
+    archived.await_report(lambda report: report.snapshot_slot > 0)
+    archived.flush()
+    named = archived.last().snapshot
+    assert named is not None
+    late = replace(named, wall_ns=named.wall_ns - 1)
+    archived.chain.upload(late, b"another replica's bytes", archived.ensemble.ensemble)
+    assert archived.count() == 0
 
 
 def test_an_archive_that_is_deleted_is_written_again(archived: Archived) -> None:
