@@ -74,9 +74,13 @@ def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress
 
 
 def unloaded(saved: SavedState) -> StateMachine:
-    """Return the state in the snapshot of ``saved``, with all objects still pickled. Raises SnapshotUnusable."""
+    """Return the state in the snapshot of ``saved``, with all objects still pickled.
+
+    Raises SnapshotUnusable, or ConfigurationError if the log after it is for another Python.
+    """
     from concoord_ray.machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
 
+    saved.check_python()
     machine = StateMachine(saved.ensemble)
     if saved.snapshot:
         machine.restore(saved.snapshot, load=False)

@@ -5,16 +5,20 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 
 import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import StorageCorrupt
+from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import Batch, Verdict, decode_outline, encode_message
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import header
+
+#: Every pickle of a function, or of a class that is sent by value, has this name.
+_COMPILED_CODE = b"CodeType"
 
 
 class SavedState(msgspec.Struct, frozen=True):
@@ -26,6 +30,8 @@ class SavedState(msgspec.Struct, frozen=True):
     values: tuple[bytes, ...] = ()
     #: The settings with which the slots were executed, if they are known. Their limits decide which calls are refused.
     config: Config | None = None
+    #: The minor version of the Python whose compiled code may be in the values.
+    python: int = sys.version_info.minor
 
     def __repr__(self) -> str:
         return f"<saved state of {self.ensemble}: slots {self.first_slot} to {self.next_slot}>"
@@ -50,15 +56,26 @@ class SavedState(msgspec.Struct, frozen=True):
 
         Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
         """
-        values, first_slot = list(self.values), self.first_slot
+        values, first_slot, python = list(self.values), self.first_slot, self.python
         for segment in segments:
             next_slot = first_slot + len(values)
             if segment.ensemble != self.ensemble:
                 raise StorageCorrupt(f"{origin} has a log of the ensemble {segment.ensemble}, not of {self.ensemble}.")
             if segment.first_slot > next_slot:
                 raise StorageCorrupt(f"{origin}: the slots {next_slot} to {segment.first_slot - 1} are missing.")
-            values += segment.values[next_slot - segment.first_slot :]
-        return replace(self, values=tuple(values))
+            if segment.next_slot > next_slot:
+                values += segment.values[next_slot - segment.first_slot :]
+                python = segment.python
+        return replace(self, values=tuple(values), python=python)
+
+    def check_python(self) -> None:
+        """Raise ConfigurationError if a replay would run the compiled code of another version of Python."""
+        if self.python != sys.version_info.minor and any(_COMPILED_CODE in value for value in self.values):
+            raise ConfigurationError(
+                f"The saved state ends with a log that has code for Python 3.{self.python}, and this is "
+                f"3.{sys.version_info.minor}. Nothing was changed. Restore it with Python 3.{self.python}, and call "
+                f"concoord.shutdown() or concoord.backup() there: any Python can go on from what these leave."
+            )
 
     def until(self, wall_ns: int) -> SavedState:
         """Return this state without the slots that were proposed after a wall time. The snapshot stays as it is.

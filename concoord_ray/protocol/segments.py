@@ -7,6 +7,7 @@ reader finds where a crash has cut that file off.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Iterator
 from hashlib import blake2b
 
@@ -27,6 +28,8 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
     ensemble: str
     first_slot: int
     values: tuple[bytes, ...]
+    #: The minor version of the Python (11 of 3.11) that the ensemble has. The values may hold its compiled code.
+    python: int = sys.version_info.minor
 
     @property
     def next_slot(self) -> int:

@@ -40,7 +40,9 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 
     ``boot`` gives the settings if ``saved`` has none. ``replayed`` is called with the number of slots executed so far.
     Raises SnapshotUnusable or SnapshotFailed if no object is to blame; faults of objects only quarantine them.
+    Raises ConfigurationError if the log is for another Python.
     """
+    saved.check_python()
     # The generation does not matter: each batch has the leader's last fencing token.
     run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config, generation=0), saved)
     try:

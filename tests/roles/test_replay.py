@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import StorageCorrupt
+from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Batch, Entry, Resume, Verdict, decode_batch, encode_message
 from concoord_ray.protocol.messages import Reply
@@ -131,3 +132,20 @@ def test_an_object_that_cannot_be_pickled_does_not_stop_the_others(log: Recorded
     client = after_replay(client, log.saved())
     assert client.call(sound, "add") == 2
     assert refused(client.ask(calling(spoiled, "add"))) == "Quarantined"
+
+
+def test_a_log_of_another_python_is_replayed_only_if_it_has_no_compiled_code(log: RecordedLog) -> None:
+    class SentByValue(Tally):
+        def take(self) -> None:
+            self.count -= 1
+
+    def of_another_python(saved: SavedState) -> SavedState:
+        return saved.extended([Segment("here", 0, tuple(log.values), sys.version_info.minor + 1)], "a test")
+
+    client = log.open()
+    tally = client.create(SentByValue)
+    snapshot = SavedState.of(bytes(log.machines[0].snapshot()))
+    client.call(tally, "add")
+    with pytest.raises(ConfigurationError, match=rf"Restore it with Python 3\.{sys.version_info.minor + 1}"):
+        after_replay(client, of_another_python(SavedState("here")))
+    assert after_replay(client, of_another_python(snapshot)).call(tally, "add") == 2
