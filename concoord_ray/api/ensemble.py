@@ -304,8 +304,7 @@ def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: floa
     is_released = last is not None and last.kind is LinkKind.RELEASE
     if last is not None and not is_released and ownership.members_answer(last):
         raise ownership.OwnedElsewhere(chain, last)
-    history = "" if last is None else last.owner.history
-    run = find_data(config.storage, name, until_s, history) if config.storage and not is_released else None
+    run = find_data(config.storage, name, until_s, last) if config.storage and not is_released else None
     if run is not None:
         run = for_restart(run, given)
         if run.has_ended and not run.plan.config.archive:
@@ -322,11 +321,7 @@ def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: floa
     if last is None:
         return Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
     last = ownership.await_vacancy(chain, last, until_s)
-    if (
-        config.storage
-        and last.kind is not LinkKind.RELEASE
-        and find_data(config.storage, name, until_s, last.owner.history)
-    ):
+    if config.storage and last.kind is not LinkKind.RELEASE and find_data(config.storage, name, until_s, last):
         return None  # Nodes with data have joined meanwhile.
     return Run(ownership.plan_after(name, ownership.inherited(config, given, last), last))
 

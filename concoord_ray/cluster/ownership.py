@@ -7,7 +7,7 @@ A start does one of these, by the last link:
 | none | a new ensemble, or the one on the nodes' disks |
 | a release | the same ensemble, with its sessions, locks and waiting calls |
 | any other, and its members answer | none: ``OwnedElsewhere`` |
-| any other, and the nodes' disks have its history | the one on the disks, which have at least as much |
+| any other, and the nodes' disks have its history and at least as much | the one on the disks |
 | any other, once it is stale | a new ensemble with the archive's state, as after a recovery |
 
 The claim comes last, when the members have the state and only their first view is missing. So a start that fails leaves

@@ -42,6 +42,7 @@ import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from concoord_ray.archive.link import ChainLink
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.actors import alive_nodes, can_hold_members
 from concoord_ray.cluster.placement import Layout
@@ -104,7 +105,7 @@ class NodeData(msgspec.Struct, frozen=True):
     @property
     def manifest(self) -> Manifest | None:
         """The ensemble's manifest, None if no acceptor here has it."""
-        return next((votes.manifest for votes in self.acceptors.values() if votes and votes.manifest), None)
+        return _latest_manifest([self])
 
 
 #: The data that a scan has found, each with the id of its node.
@@ -136,11 +137,11 @@ class DiskScan(NamedTuple):
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
-def find_data(storage: str, name: str, until_s: float, history: str = "") -> Run | None:
+def find_data(storage: str, name: str, until_s: float, archived: ChainLink | None = None) -> Run | None:
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
-    Return None if there are no data, or if another process has started the ensemble meanwhile. If a ``history`` is
-    given, all other data directories are ignored.
+    Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
+    last link of the ensemble's archive. Data count only if they are of its history, and have at least as much.
 
     Raises ConfigurationError:
 
@@ -153,6 +154,7 @@ def find_data(storage: str, name: str, until_s: float, history: str = "") -> Run
     patient_until_s = min(until_s, time.monotonic() + _IN_USE_PATIENCE_S)
     told: set[str] = set()
     seen = checked = DiskScan([], {})
+    history = "" if archived is None else archived.owner.history
     newest = -1  # The highest generation that any scan has found.
     while records.find_plan(name) is None:
         found = _ask_nodes(storage, name, history=history)
@@ -171,11 +173,25 @@ def find_data(storage: str, name: str, until_s: float, history: str = "") -> Run
         if not lack and (has_left or (run is None and found.silent)):
             lack = "it is unknown whether any data exist" if found.silent else "no node with its data is in the cluster"
         if not lack and not is_waiting:
-            return run
+            return None if run is None or _is_stale(run, found.finds, archived) else run
         if lack and (time.monotonic() >= until_s or found.lacks_only_damaged_data):
             raise ConfigurationError(_refusal(storage, name, lack, found))
         time.sleep(_LOOK_AGAIN_S)
     return None
+
+
+def _is_stale(run: Run, finds: Finds, archived: ChainLink | None) -> bool:
+    """Return whether data that suffice for a restart are behind their archive, and warn of that.
+
+    A majority has accepted every slot in the archive. So such data are an old copy, like a snapshot of a volume.
+    """
+    voted = (votes.next_slot for votes in _all_votes(data for _, data in finds))
+    next_slot = max([0, *voted, *(slot for _, data in finds for slot in data.replicas.values())])
+    if archived is None or next_slot >= archived.next_slot:
+        return False
+    text = "the data of %r in %s are an old copy, and are not used: they end at slot %d, and the archive at slot %d"
+    logger.warning(text, run.plan.name, run.plan.config.storage, next_slot, archived.next_slot)
+    return True
 
 
 def _refusal(storage: str, name: str, lack: str, found: DiskScan) -> str:
@@ -229,6 +245,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
             f"{', '.join(sorted(manifests))}. Move all but one of these directories elsewhere, on every node."
         )
     ((ensemble, manifest),) = manifests.items()
+    manifest = _latest_manifest(data for _, data in finds if data.ensemble == ensemble) or manifest
     if manifest.python != sys.version_info.minor:
         raise ConfigurationError(
             f"{directory_of(storage, name, ensemble)} was written by Python 3.{manifest.python}, and this is "
@@ -296,6 +313,12 @@ def is_complete(data: Collection[NodeData]) -> bool:
 
 def _all_votes(data: Iterable[NodeData]) -> list[Votes]:
     return [votes for each in data for votes in each.acceptors.values() if votes is not None]
+
+
+def _latest_manifest(data: Iterable[NodeData]) -> Manifest | None:
+    """Return the manifest of the acceptor that has voted last. Others may have missed a restart with other settings."""
+    having = [votes for votes in _all_votes(data) if votes.manifest is not None]
+    return max(having, key=lambda votes: votes.next_slot).manifest if having else None
 
 
 def _indices(data: Iterable[NodeData]) -> set[int]:
@@ -385,11 +408,12 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
 
     The result maps each such member index to the id of that node.
     """
-    finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S).finds
+    history = plan.history or plan.ensemble
+    finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S, history=history).finds
     reports = actors.describe(plan, layout.members(plan.config)).reports.values()
     if any(report.is_leader for report in reports):
         return {}
-    return _moves_to_data(layout.nodes, reports, {node: data for node, data in finds if data.ensemble == plan.ensemble})
+    return _moves_to_data(layout.nodes, reports, dict(finds))
 
 
 def _moves_to_data(
@@ -484,7 +508,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
         saved = ray.get(_on(node, _read).remote(directory))
     except ray.exceptions.RayError as error:
         raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
-    manifest = next((data.manifest for _, data in finds if data.manifest is not None), None)
+    manifest = _latest_manifest(data for _, data in finds)
     config = current.config if current is not None and has_begun else None
     if config is None and manifest is not None:
         config = msgspec.msgpack.decode(manifest.config, type=Config)

@@ -237,9 +237,9 @@ class DurableStorage:
         return self._account.epoch
 
     @property
-    def has_manifest(self) -> bool:
-        """Whether the database has a ``Manifest``, which a restart from disk needs to find the ensemble."""
-        return self._account.manifest is not None
+    def manifest(self) -> Manifest | None:
+        """What a restart from disk needs to find the ensemble; None until it is written."""
+        return self._account.manifest
 
     @property
     def is_intact(self) -> bool:
@@ -397,6 +397,8 @@ class Votes(msgspec.Struct, frozen=True):
     proposed: tuple[Proposal, ...]
     #: The acceptor has dropped what it accepted for slots below this one.
     dropped_below: int
+    #: It has never accepted a value for this slot, or for a later one.
+    next_slot: int = 0
 
     @property
     def epoch(self) -> int:
@@ -437,6 +439,7 @@ def read_votes(directory: Path) -> Votes | None:
             if not account.is_dropped(Kind.ACCEPTED, record.pvalue.slot, record.epoch)
         ),
         account.truncated.below,
+        max(account.highest_slot + 1, account.truncated.below),
     )
 
 
@@ -617,6 +620,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     """Everything that is needed to restart the ensemble from disk, after Ray's records of it are gone.
 
     An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
+    It writes it again if a restart has changed the settings.
     """
 
     name: str

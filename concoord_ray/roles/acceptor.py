@@ -47,7 +47,7 @@ class AcceptorRole(ParticipantOwner):
     def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
         #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
-        self._lacks_manifest = isinstance(self._data, DurableStorage) and not self._data.has_manifest
+        self._lacks_manifest = isinstance(self._data, DurableStorage) and not _is_current(self._data.manifest, boot)
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else boot.config.disk_retry_s
         self.participant = Participant(
             boot, host, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
@@ -336,6 +336,11 @@ def manifest_of(boot: Boot, view: View) -> Manifest:
     """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
     config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
     return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced, python)
+
+
+def _is_current(manifest: Manifest | None, boot: Boot) -> bool:
+    """Return whether there is a manifest with this run's settings. A restart may have added an archive, for example."""
+    return manifest is not None and manifest == manifest_of(boot, manifest.view)
 
 
 def _open_journal(boot: Boot, host: HostInfo) -> Journal:

@@ -12,12 +12,16 @@ import msgspec
 import pytest
 import ray
 
-from concoord_ray.cluster import records, restart
+from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
+from concoord_ray.cluster import actors, records, restart
+from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
     _moves_to_data,
     find_data,
+    find_homes,
     judge,
     next_generation,
     scan_disk,
@@ -28,10 +32,11 @@ from concoord_ray.disk.durable import FILE_NAME
 from concoord_ray.disk.files import HAS_BEGUN
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Joined, Member, Role, View
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
 from concoord_ray.roles.acceptor import manifest_of
 from concoord_ray.roles.directory import Boot, MemberReport
-from tests.disk.pieces import flip, opened
+from tests.disk.pieces import accepted, flip, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped
 
 OTHER = "f" * 32
@@ -120,6 +125,14 @@ def test_judge_reports_an_ensemble_without_a_manifest_beside_a_complete_one(disk
     assert OTHER in judge(str(tmp_path), NAME, [known, unknown])[1]
 
 
+def test_judge_takes_the_settings_of_the_acceptor_that_has_voted_last(disk: Disk, tmp_path: Path) -> None:
+    disk.manifest = msgspec.structs.replace(disk.manifest, config=msgspec.msgpack.encode(Config(archive="s3://added")))
+    disk.vote(1, accepted(0))
+    found, _ = judge(str(tmp_path), NAME, finds(disk))
+    assert found is not None
+    assert found.plan.config.archive == "s3://added"
+
+
 def test_judge_takes_the_storage_directory_of_the_caller(disk: Disk) -> None:
     found, lack = judge("/elsewhere", NAME, finds(disk))
     assert found is not None
@@ -201,6 +214,20 @@ def test_find_data_waits_a_while_for_directories_in_use(disk: Disk, tmp_path: Pa
         find_data(str(tmp_path), NAME, until_s=0.0)
 
 
+@pytest.mark.parametrize(
+    ("record", "snapshot_slot", "is_used"),
+    [(accepted(48), 40, False), (accepted(49), 40, True), (dropped(50), 50, True), (accepted(0), 50, True)],
+)
+def test_find_data_passes_over_a_copy_that_is_behind_the_archive(
+    disk: Disk, answers: Scans, record: Record, snapshot_slot: int, is_used: bool
+) -> None:
+    disk.vote(0, record)
+    disk.save(0, snapshot_slot)
+    answers.left += [scan(disk)]
+    archived = ChainLink(9, LinkKind.LOG, RunInfo("run", ENSEMBLE, 0, ENSEMBLE, 1, "3.11"), 0, 0, next_slot=50)
+    assert (find_data(str(disk.root), NAME, math.inf, archived) is not None) == is_used
+
+
 def runs(index: int, run_id: int = 1, view: View | None = FIRST, dropped_below: int = 0) -> MemberReport:
     """Return the report of a live acceptor."""
     return MemberReport(acceptor(index, run_id), Address("h", 1), "n", 1, view, dropped_below=dropped_below)
@@ -231,6 +258,14 @@ def test_acceptors_return_to_their_data_if_there_is_no_majority_without(disk: Di
     assert not _moves_to_data(AWAY, [runs(0, 2, later), replicates(0, 900)], idle(0, 1, 2)), (
         "they were replaced long ago"
     )
+
+
+def test_acceptors_of_a_run_from_an_archive_return_to_their_data(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = Plan(NAME, ENSEMBLE, b"", Config(storage=str(disk.root)), history=f"{ENSEMBLE}.run")
+    (disk.root / NAME / ENSEMBLE).rename(disk.root / NAME / plan.history)
+    monkeypatch.setattr(restart, "_ask_nodes", lambda *_, **__: DiskScan(finds(disk), {}))
+    monkeypatch.setattr(actors, "describe", lambda *_: SimpleNamespace(reports={}))
+    assert find_homes(plan, Layout(Size(3, 3), AWAY)) == dict.fromkeys(AWAY, "node")
 
 
 def test_a_replica_returns_to_the_only_snapshot(disk: Disk) -> None:

@@ -88,6 +88,14 @@ def test_an_acceptor_with_a_view_first_writes_a_missing_manifest(
     asyncio.run(check_it_answers_after_the_manifest(it, monkeypatch))
 
 
+def test_an_acceptor_first_writes_the_settings_that_a_restart_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for archive in ("", "s3://added"):
+        it = boot(Role.ACCEPTOR, storage=str(tmp_path), archive=archive)
+        asyncio.run(check_it_answers_after_the_manifest(it, monkeypatch))
+
+
 async def check_it_answers_without_discovery(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
     role = AcceptorRole(it, PLACE, Undecided())
     sent: list[Member] = []
