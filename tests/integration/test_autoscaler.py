@@ -23,7 +23,8 @@ JOB = """
 @ray.remote(num_gpus=1)
 def work():
     counter = concoord.Counter.options(name="hits").remote()
-    ray.get(concoord.Event.remote().wait.remote(0.5))
+    event = concoord.Event.remote()
+    ray.get([event.wait.remote(), event.set.remote()])
     here = ray.get_runtime_context().get_node_id()
     return counter.increment(), here in [gateway.node_id for gateway in concoord.status().gateways]
 

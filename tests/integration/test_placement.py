@@ -24,7 +24,8 @@ counter = concoord.Counter.options(ensemble="spread").remote()
 @ray.remote
 def count(counter):
     counts = ray.get(counter.increment.remote()), counter.increment()
-    ray.get(concoord.Event.options(ensemble="spread").remote().wait.remote(timeout=0.5))
+    event = concoord.Event.options(ensemble="spread").remote()
+    ray.get([event.wait.remote(), event.set.remote()])
     here = ray.get_runtime_context().get_node_id()
     return *counts, here in {gateway.node_id for gateway in concoord.status("spread").gateways}
 

@@ -30,7 +30,7 @@ def say(*words):
 ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
 began_s = time.monotonic()
 def init(**settings):
-    return concoord.init(storage={storage!r}, session_ttl_s=15.0, **settings)
+    return concoord.init(storage={storage!r}, session_ttl_s=15.0, cancel_timeout_s=15.0, **settings)
 """
 _INIT = "ensemble = init()"
 _KILL_EVERYTHING = """
