@@ -17,6 +17,7 @@ from concoord_ray.protocol.commands import (
     NextSlot,
     encode_message,
 )
+from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import no_such, no_such_id, refuse, value
@@ -28,6 +29,7 @@ def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
     handler = _HANDLERS.get(type(command))
     if handler is None:
         return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
+    mark(0, type(command).__name__)  # If this is slow, it is neither the last method nor a stuck executor.
     return handler(state, command)
 
 

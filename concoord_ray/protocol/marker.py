@@ -29,6 +29,7 @@ class Position(NamedTuple):
     entry: int
     #: 0 if no user code runs.
     object_id: int
+    #: Without an object, this is the name of the read that runs, such as "ListObjects", or empty.
     method: str
     kind: FaultKind
     #: Whether the garbage collector has interrupted that code.

@@ -299,7 +299,7 @@ class Supervisor:
         """
         if at.object_id and at.slot != OUTSIDE_LOG:
             return max(at.slot, self._reported_slot)
-        if at.object_id and not self._executor.is_stopped():
+        if at.method and not self._executor.is_stopped():
             return None
         sent = len(self._pending.values) if type(self._pending) is Execute else 0
         return max(self._next_slot + sent, self._reported_slot)

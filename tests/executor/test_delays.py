@@ -15,8 +15,10 @@ import pytest
 
 from concoord_ray.client.calls import PARKS
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
+from concoord_ray.machine import reads
 from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.roles import metrics
 from concoord_ray.runtime.methods import readonly
 from tests.integration.waiting import until
@@ -109,6 +111,32 @@ def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read(
         os.kill(pid, signal.SIGCONT)
         assert here.client.call(calling(counter, "increment")) == 2
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
+
+
+def slow_down_listings(seconds: float) -> None:
+    """Let the list of objects take as long in this executor as it does with a million objects."""
+    list_objects = reads._HANDLERS[ListObjects]
+
+    def slowly(*args: Any) -> Any:
+        time.sleep(seconds)
+        return list_objects(*args)
+
+    reads._HANDLERS[ListObjects] = slowly
+
+
+class Crowd:
+    def __init__(self, seconds: float) -> None:
+        slow_down_listings(seconds)
+
+
+@pytest.mark.slow
+def test_leaders_do_not_pass_a_slow_listing_around() -> None:
+    with members(replicas=3) as here:
+        here.create(Crowd, 3.0)
+        until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
+        old = leader_of(here)
+        assert here.client.submit(ListObjects(), readonly=True).result(PATIENCE_S) == []
+        assert leader_of(here) is old
 
 
 class Threaded:
