@@ -31,6 +31,7 @@ from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import Placeholder, Reference, encode_arguments
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
@@ -296,7 +297,35 @@ class _Iter(Method[..., Any]):
         return self._handle if result is None else result
 
 
+class _ByReceipt(Method[..., Any]):
+    """A work queue's method that takes a delivery. Only the receipt is sent.
+
+    The item may be large, or its consumer may have changed it so that it cannot be pickled.
+    """
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+    @override
+    def _command(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any], *more: Any, **how: Any) -> Call:
+        def short(argument: Any) -> Any:
+            return argument.receipt if isinstance(argument, Delivery) else argument
+
+        named = {name: short(argument) for name, argument in kwargs.items()}
+        return super()._command(client, tuple(map(short, args)), named, *more, **how)
+
+
+class _GivingBackByReceipt(_ByReceipt, _GivingBack[..., Any]):
+    """The ``ack`` or ``nack`` of a work queue."""
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
+    info = handle.concoord_info()
+    if name in ("ack", "nack", "extend") and info.class_name == "WorkQueue" and not info.about.module:  # No user's.
+        return (_GivingBackByReceipt if flags & MethodFlag.GIVES_BACK else _ByReceipt)(handle, name, flags)
     kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
     return kind(handle, name, flags)
 

@@ -32,7 +32,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.commands import Call, Command
-from concoord_ray.protocol.deliveries import Delivery
+from concoord_ray.protocol.deliveries import REASON_CHARACTERS, Delivery
 from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.runtime.signatures import seconds_of
 
@@ -470,7 +470,7 @@ class _Processing(ForWith):
         client, make = self._handle.concoord_caller()
 
         def nack(delivery: Delivery[Any], reason: str = "the with block was interrupted") -> Any:
-            return make("nack", (delivery.receipt,), {"reason": reason})
+            return make("nack", (delivery.receipt,), {"reason": reason[:REASON_CHARACTERS]})
 
         def finish(delivery: Delivery[Any], error: BaseException | None) -> Any:
             return make("ack", (delivery.receipt,), {}) if error is None else nack(delivery, summary_of(error))

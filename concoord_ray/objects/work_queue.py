@@ -25,7 +25,7 @@ from typing_extensions import TypeVar, override
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
-from concoord_ray.protocol.deliveries import DeadLetter, Delivery
+from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
@@ -35,8 +35,8 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 T = TypeVar("T", default=Any)
 
-#: A dead letter keeps this many characters of its reason.
-_REASON_CHARACTERS = 1000
+#: Processes that are lost together, as with their node, are found to have ended one by one, within about this time.
+_ENDING_TOGETHER_S = 1.0
 
 
 @stored("WorkItem")
@@ -231,7 +231,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         If this was the last attempt, the item becomes a dead letter at once, with this ``reason``. Return False, and
         change nothing, if the delivery is over. So a retry is safe.
         """
-        item, delay_s, reason = self._find(delivery), duration_s(delay, "delay"), str(reason)[:_REASON_CHARACTERS]
+        item, delay_s, reason = self._find(delivery), duration_s(delay, "delay"), str(reason)[:REASON_CHARACTERS]
         if item is not None:
             self._fail(item, reason, delay_s)
             self._serve()
@@ -334,8 +334,14 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _release_scope(self, scope: Scope) -> None:
+        """Take the scope's deliveries back.
+
+        The waiting receivers may be dead too, and each would use up an attempt. So an item that has failed before is
+        delayed until their end is known.
+        """
         for item in list(self._by_scope.get(scope, {}).values()):
-            self._fail(item, "the receiver's process or Ray task ended")
+            delay_s = _ENDING_TOGETHER_S if item.attempts > 1 and self._receivers else 0
+            self._fail(item, "the receiver's process or Ray task ended", delay_s)
         self._serve()
 
     @override

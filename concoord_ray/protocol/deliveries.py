@@ -11,6 +11,9 @@ from concoord_ray.protocol.tags import stored
 
 T_co = TypeVar("T_co", covariant=True, default=Any)
 
+#: A dead letter keeps this many characters of its reason.
+REASON_CHARACTERS = 1000
+
 
 @stored("Delivery")
 @dataclass(frozen=True)
@@ -22,8 +25,7 @@ class Delivery(Generic[T_co]):
     id: int
     #: 1 when the item is delivered for the first time, then 2, and so on.
     attempt: int
-    #: Names this one delivery. ``ack``, ``nack`` and ``extend`` accept it in place of the delivery, which saves sending
-    #: the item back.
+    #: Names this one delivery. ``ack``, ``nack`` and ``extend`` accept it in place of the delivery.
     receipt: str
 
 

@@ -155,6 +155,16 @@ def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: Loc
     assert holders(jobs) == []
 
 
+def test_processing_nacks_whatever_the_text_of_the_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch, max_frame_bytes=1 << 20) as ensemble:
+        jobs = ensemble.make(WorkQueue, 1)
+        for text in ("a file named \udcff", "long" * (1 << 20)):
+            jobs.put("job")
+            with pytest.raises(ValueError, match=text[:4]), jobs.processing():
+                raise ValueError(text)
+        assert [each.reason[:16] for each in jobs.dead_letters()] == ["ValueError: a fi", "ValueError: long"]
+
+
 def test_the_timeout_of_processing_holds_without_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     with local_ensemble(monkeypatch, cancel_timeout_s=0.2, quorum_timeout_s=3600) as ensemble:
         jobs = ensemble.make(WorkQueue)

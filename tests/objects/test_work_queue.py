@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+import ray
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -54,6 +55,19 @@ def test_an_item_that_kills_its_receivers_holds_up_no_other_and_becomes_a_dead_l
         assert story.call("worker", "receive").attempt == attempt
         assert story.ends("worker") == ({"j": None} if attempt == 5 else {})
     assert story.read("dead_letters") == [DeadLetter("poison", 1, 5, "the receiver's process or Ray task ended")]
+
+
+def test_the_idle_workers_of_a_lost_node_do_not_use_up_the_attempts_of_an_item() -> None:
+    """They still wait until their sessions expire, which they do one after another within a second."""
+    story, lost = RestoredStory(WorkQueue), [f"lost {number}" for number in range(8)]
+    for name in (*lost, "alive"):
+        story.does(name, "receive")
+    story.does("p", "put", "a")
+    for name in lost:
+        story.end(name)
+        story.waits_for(0.125)
+    assert story.read("dead_letters") == []
+    assert brief(story.waits_for(1)) == {"alive": ("a", 3)}
 
 
 def test_an_item_comes_back_after_its_visibility_timeout_unless_that_is_extended() -> None:
@@ -205,6 +219,17 @@ def test_put_nowait_with_a_key_puts_once(concoord_local: Any) -> None:
     concoord_local.restart()
     concoord_local.advance(60)
     assert [each.item for each in jobs.receive_many(9, timeout=0)] == ["order"]
+
+
+def test_a_delivery_can_be_finished_whatever_has_become_of_its_item(concoord_local: Any) -> None:
+    jobs, counter = concoord.WorkQueue.remote(), concoord.Counter.remote()
+    jobs.put_many([{}, {}, counter])
+    first, second, third = jobs.receive_many(3)
+    first.item["result"] = second.item["result"] = (each for each in "It cannot be pickled.")
+    concoord.delete(counter)
+    assert jobs.extend(delivery=first, seconds=5) is jobs.ack(first) is jobs.ack.options(timeout=60)(third) is True
+    assert ray.get(jobs.nack.remote(second)) is True
+    assert "Acknowledge a delivery" in str(jobs.ack.__doc__)
 
 
 class Stage:
