@@ -87,10 +87,12 @@ IDLE_TICKS = 3
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
 
-#: Shares of ``cancel_timeout_s`` after a timeout: when ``EndWait`` is sent, and when the call is given up. The rest is
-#: for timers that are late, and for waking the caller.
-_END_WAIT_AT = 0.2
+#: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The rest is for timers that are
+#: late, and for waking the caller.
 _GIVE_UP_AT = 0.9
+#: A call whose method's own timeout is over is checked this many times until then. Checks are counted, not seconds, so
+#: that time in which this process does not run, or holds the GIL, does not count.
+_WAIT_CHECKS = 5
 
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
 _EXPIRED = (
@@ -147,6 +149,7 @@ class CallTracker(LeaderClient):
         #: Why the last request for a session failed, if it did.
         self.refusal: ConcoordError | None = None
         self._config = boot.config
+        self._check_interval_s = _GIVE_UP_AT * boot.config.cancel_timeout_s / _WAIT_CHECKS
         self._description = description
         self._is_task_running = is_task_running
         self._on_stop = on_stop
@@ -178,7 +181,7 @@ class CallTracker(LeaderClient):
             if call.deadline_s is not None:
                 self.set_timer(call)
             if call.wait_s is not None:
-                self._watch_wait(call, call.wait_s + _END_WAIT_AT * self._config.cancel_timeout_s)
+                self._watch_wait(call, call.wait_s + self._check_interval_s)
             self._send(call)
 
     def set_timer(self, call: PendingCall) -> None:
@@ -418,35 +421,33 @@ class CallTracker(LeaderClient):
     # Timeouts that the ensemble does not answer.
 
     def _watch_wait(
-        self, call: PendingCall, after_s: float, give_up_at_s: float | None = None, end_wait: PendingCall | None = None
+        self, call: PendingCall, after_s: float, checks: int = 0, end_wait: PendingCall | None = None
     ) -> None:
         """Run ``_check_wait`` after some time, unless the call has ended by then."""
 
         def check() -> None:
-            left_s = (_GIVE_UP_AT - _END_WAIT_AT) * self._config.cancel_timeout_s
-            self._check_wait(call, give_up_at_s or time.monotonic() + left_s, end_wait)
+            self._check_wait(call, checks + 1, end_wait)
             self.perform()
 
         if call.ending is None:
             call.wait_timer = asyncio.get_running_loop().call_later(after_s, self.participant.fail_stop.step, check)
 
-    def _check_wait(self, call: PendingCall, give_up_at_s: float, end_wait: PendingCall | None) -> None:
-        """Handle a call that is unanswered although its method's own timeout is over.
+    def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
+        """Handle a call that is unanswered although its method's own timeout is over. ``checks`` includes this one.
 
         Once its ``end_wait`` is executed, the call may wait on for something else, as ``Condition.wait`` does for its
-        lock. And a call is not given up while it is only behind a burst of quick calls of this process.
+        lock. While the call or its ``end_wait`` is only behind quick calls of this process, the count starts again.
         """
         if end_wait is not None and end_wait.state is DONE:
             return
-        now_s, entry, pause_s = time.monotonic(), call.entry, _END_WAIT_AT * self._config.cancel_timeout_s
-        if entry is not None and self.requests.is_catching_up(entry.seq, now_s - pause_s):
-            self._watch_wait(call, pause_s, max(give_up_at_s, now_s + pause_s), end_wait)
-        elif now_s < give_up_at_s:
-            if end_wait is None and entry is not None:
-                end_wait = self._send_own(EndWait(entry.seq), entry.session)
-            self._watch_wait(call, min(pause_s, give_up_at_s - now_s), give_up_at_s, end_wait)
-        else:
+        entry = (end_wait or call).entry
+        if entry is not None and self.requests.is_catching_up(entry.seq, time.monotonic() - self._check_interval_s):
+            checks = 1
+        elif checks == _WAIT_CHECKS:
             self._give_up(call)
+        elif end_wait is None and entry is not None:
+            end_wait = self._send_own(EndWait(entry.seq), entry.session)
+        self._watch_wait(call, self._check_interval_s, checks, end_wait)
 
     def _give_up(self, call: PendingCall) -> None:
         """Fail a call that has timed out, and say what is in its way. Cancel it if it may have been executed."""

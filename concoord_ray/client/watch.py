@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from concoord_ray.client.calls import PARKS
 from concoord_ray.client.client import Client
-from concoord_ray.errors import CallTimeout, ResultTooLarge
+from concoord_ray.errors import CallTimeout, OutcomeUnknown, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.signatures import seconds_of
@@ -64,7 +64,8 @@ class _WatchByCalls(Watch[K, V]):
     @contextlib.contextmanager
     def _asking(self) -> Iterator[tuple[Client, Call]]:
         """Give the call for the next changes. If its result is too large, the next call asks for fewer."""
-        per_s = self._count / max(time.monotonic() - self._received_s, 1e-6)
+        began_s, wait_s = time.monotonic(), seconds_of(self._timeout_s)
+        per_s = self._count / max(began_s - self._received_s, 1e-6)
         limit = min(max(_FEWEST, int(per_s)), self._most)
         client, make = self._watched.concoord_caller()
         try:
@@ -73,6 +74,11 @@ class _WatchByCalls(Watch[K, V]):
             if limit == 1:
                 raise
             self._most = max(1, limit // 4)
+        except OutcomeUnknown as error:  # The outcome does not matter, since the call changes nothing.
+            if wait_s is None or time.monotonic() - began_s < wait_s:
+                raise
+            text = f"{self._watched!r} has not answered for {wait_s} s. The watch is still usable."
+            raise CallTimeout(text) from error
 
     def _receive(self, changes: list[Change[K, V]]) -> None:
         if not changes:

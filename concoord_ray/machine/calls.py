@@ -340,11 +340,12 @@ class Calls(Host):
         return CancelResult.APPLIED
 
     def end_wait(self, session: Session, seq: int) -> Answer:
-        """Bring the timeout of a parked call forward to the next slot. A call without a timeout goes on waiting."""
-        waiter, soon_ns = session.parked.get(seq), self.state.time_ns + 1
-        if waiter is not None and waiter.deadline_ns is not None and waiter.deadline_ns > soon_ns:
-            waiter.deadline_ns = soon_ns
-            self.state.timers.set(waiter)
+        """Let a parked call time out now. A call without a timeout goes on waiting."""
+        waiter = session.parked.get(seq)
+        if waiter is not None and waiter.deadline_ns is not None and self.state.objects.group(owner_of(waiter)):
+            waiter.deadline_ns = None
+            with entered(self.own_context()):
+                self._time_out(waiter)
         return value(None)
 
     def _void_frozen(self, session: Session, seq: int) -> bool:
@@ -420,13 +421,16 @@ class Calls(Host):
             with entered(self.own_context()):
                 if isinstance(due, Alarm):
                     self._ring(due, growth)
-                    continue
-                mark(due.object_id, f"the timeout of {due.method}")
-                due.queue.remove(due)
-                result = due.primitive._timed_out(due)
-                if result is not PARKED:
-                    self.answer(due, result)
+                else:
+                    self._time_out(due)
         return fired
+
+    def _time_out(self, waiter: Waiter) -> None:
+        mark(waiter.object_id, f"the timeout of {waiter.method}")
+        waiter.queue.remove(waiter)
+        result = waiter.primitive._timed_out(waiter)
+        if result is not PARKED:
+            self.answer(waiter, result)
 
     def _ring(self, alarm: Alarm, growth: dict[int, int]) -> None:
         """Ring an alarm. ``growth`` counts for each object the timers set in this slot, less those that have rung."""

@@ -502,8 +502,8 @@ class RLock(Lock):
     """A re-entrant lock: its owner may acquire it again, and must release it as often. Only its owner may release it.
 
     The owner is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
-    another, it is a new owner. Acquiring the lock again gives the same token. Only the ``ttl`` of the
-    first ``acquire`` counts.
+    another, it is a new owner. Acquiring the lock again gives the same token. Only the ``ttl`` of the first ``acquire``
+    counts.
     """
 
     def __init__(self) -> None:
@@ -702,6 +702,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @gives_back
     def release(self) -> None:
         """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
+        self._check_owned(current(), "release")  # Else the block around a cancelled wait could free another's Lock.
         self._lock.release()
 
     @method
@@ -716,7 +717,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         """Release the lock completely, wait for a notification, and acquire the lock again before returning.
 
         Return True, or False if no notification came within ``timeout`` seconds. Raises RuntimeError if the caller does
-        not own the lock. A cancelled wait leaves its caller without the lock.
+        not own the lock. A wait that is cancelled, or raises OutcomeUnknown, leaves its caller without the lock.
         """
         call = current()
         self._check_owned(call, "wait on")

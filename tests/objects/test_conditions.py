@@ -16,7 +16,8 @@ from concoord_ray.objects import (
     RLock,
     Semaphore,
 )
-from tests.machine.log import Handle
+from concoord_ray.protocol.commands import EndWait
+from tests.machine.log import Handle, result
 from tests.objects.calls import Story
 
 # Condition.
@@ -90,6 +91,27 @@ def test_wait_raises_if_the_caller_does_not_own_a_plain_lock() -> None:
     story.does("b", "acquire")
     assert story.does("a", "wait", of=condition) == {"a": RuntimeError}
     assert story.does("b", "wait", of=condition) == {}
+
+
+def test_the_release_after_a_cancelled_wait_does_not_free_the_plain_lock_of_another_caller() -> None:
+    story = Story(Lock)
+    condition = story.session("creator").create(Condition, lock=Handle(story.object_id))
+    story.does("a", "acquire", of=condition)
+    story.does("a", "wait", 1, of=condition)
+    story.does("b", "acquire", of=condition)
+    story.cancel("a")
+    assert story.does("a", "release", of=condition) == {"a": RuntimeError}
+    assert story.read("locked") is True
+
+
+def test_end_wait_times_a_call_out_in_its_own_slot() -> None:
+    """The next slot may begin with a method that hangs."""
+    story = Story(Event)
+    client = story.session("a")
+    for timeout, answered in ((None, []), (3600, [False])):
+        seq = client.park(story.object_id, "wait", timeout)
+        assert [result(each) for each in client.send(EndWait(seq)) if each.seq == seq] == answered
+    assert story.log.applied.next_deadline_ns is None
 
 
 def test_wait_returns_false_with_the_lock_after_a_timeout() -> None:

@@ -149,3 +149,16 @@ def test_a_watch_starts_when_it_is_made_and_goes_on_after_errors(monkeypatch: py
         assert next(changes).value == 6
         assert next(number.watch(changes.version)).value == 7
         asyncio.run(follow(number))
+
+
+def test_a_watch_raises_call_timeout_without_a_leader_too_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch, cancel_timeout_s=0.5, quorum_timeout_s=3600) as here:
+        values = here.make(Map)
+        watch = values.watch(timeout=0.2)
+        here._replica.is_leading = False  # It falls silent, so the next call is sent.
+        with pytest.raises(CallTimeout, match="still usable"):
+            next(watch)
+        here.lead(leads=False)
+        here.lead()
+        values.set("a", 1)
+        assert next(watch).key == "a"

@@ -22,12 +22,15 @@ from concoord_ray.protocol.commands import (
     CloseSession,
     Command,
     EndTask,
+    EndWait,
     Entry,
     ExpireSession,
     OpenSession,
     encode_message,
 )
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
+from concoord_ray.store.sessions import Answer
 from tests.machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 from tests.runtime.test_guards import Buffer, Feeder
 
@@ -246,6 +249,8 @@ class RandomLog:
             return Entry(0, 0, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))
         if draw < 0.09:
             return self._next(session, EndTask("task"))
+        if draw < 0.11 and sent:
+            return self._next(session, EndWait(rng.randint(max(1, len(sent) - 3), len(sent))))
         if draw < 0.19 and sent:
             return self._next(session, Cancel(rng.randint(max(1, len(sent) - 3), len(sent) + 1), rng.random() < 0.3))
         if draw < 0.25 and sent:
@@ -263,10 +268,17 @@ def outcome(executor: StateMachine, slot: int, batch: bytes) -> tuple[Any, ...]:
     return replies, applied.opened, applied.ended, applied.time_ns, applied.next_deadline_ns, executor.state.last_token
 
 
+def decoded(value: Any) -> list[Any] | None:
+    """Return a kept answer with its result decoded, since equal results may have different pickles."""
+    return [describe(Reply(0, 0, value.outcome, value.payload)), value.grants] if type(value) is Answer else None
+
+
 def state(executor: StateMachine) -> list[bytes]:
     objects = executor.objects.instances()
+    for session in executor.state.sessions.values():
+        session.kept_bytes = 0  # The size of these pickles.
     return [
-        digest(part, budget=10_000, seed=1)
+        digest(part, budget=10_000, seed=1, instead=decoded)
         for part in (*objects, executor.state.sessions, executor.state.ended_sessions)
     ]
 
