@@ -32,9 +32,9 @@ not_in_nav: /examples/
 nav:
   - Home: README.md
   - docs/tutorial.md
-  - Use:
-      - docs/from-ray.md
+  - How to build with it:
       - docs/objects.md
+      - docs/from-ray.md
       - docs/locks.md
       - docs/work-queues.md
       - docs/time-and-watching.md
@@ -42,27 +42,27 @@ nav:
       - docs/your-tests.md
       - docs/changing-code.md
       - docs/tools.md
-  - Understand:
-      - docs/how-it-works.md
-      - docs/glossary.md
-  - Reference:
-      - reference/objects.md
-      - reference/functions.md
-      - reference/errors.md
-  - Operate:
+  - How to run it:
       - docs/running.md
       - docs/keeping-state.md
+      - docs/undo.md
       - docs/placement.md
       - deploy/README.md
       - deploy/kuberay/README.md
       - docs/monitoring.md
-      - SECURITY.md
       - docs/failures.md
-      - docs/undo.md
+  - Explanation:
+      - docs/how-it-works.md
       - docs/speed.md
+      - SECURITY.md
+  - Reference:
+      - reference/objects.md
+      - reference/functions.md
+      - reference/errors.md
       - docs/limits.md
-  - Develop:
+      - docs/glossary.md
+      - CHANGELOG.md
+  - Contributing:
+      - CONTRIBUTING.md
       - ARCHITECTURE.md
       - docs/testing.md
-      - CONTRIBUTING.md
-      - CHANGELOG.md
