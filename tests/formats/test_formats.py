@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import sys
 import zlib
 from pathlib import Path
@@ -13,13 +14,19 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
+from concoord_ray.archive.chain import Chain
+from concoord_ray.config import Config
+from concoord_ray.disk.durable import read_votes
 from concoord_ray.disk.files import read_file
+from concoord_ray.disk.log_files import read_saved
 from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.paxos.messages import Accepted
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.store.table import refuse
+from tests.disk.pieces import VIEW, opened
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.machine.log import Client, calling, result
@@ -41,13 +48,17 @@ def restore(executor: StateMachine, data: bytes) -> None:
         freezing.freeze(executor.calls, object_id, FROZEN)
 
 
+def batches_of(path: Path) -> list[bytes]:
+    return msgspec.msgpack.decode(zlib.decompress(path.with_suffix(".log").read_bytes()), type=list[bytes])
+
+
 def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, dict[str | None, int]]:
     """Return the session that holds everything, and the objects. The second executor has the present format."""
     log = RestoredLog()
     executor = log.machines[0]
     if from_backup:
         restore(executor, read_file(path)[1])
-    batches = msgspec.msgpack.decode(zlib.decompress(path.with_suffix(".log").read_bytes()))
+    batches = batches_of(path)
     for batch in batches[executor.next_slot :] if replays else ():
         executor.apply(executor.next_slot, batch)
     executor.take_applied()
@@ -89,6 +100,30 @@ def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
     assert [result(each) for each in holder.send(calling(ids["jobs"], "add", app.Key(3), app.State.RUN))] == [None, 4]
     check_shipped_objects(holder, ids)
+
+
+@each_of(BACKUPS)
+def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> None:
+    """Each yields the snapshot and the slots that the other tests execute."""
+    shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
+    header, snapshot = read_file(path)
+    values = tuple(batches_of(path)[header.slot :])
+    assert values
+
+    chain = Chain(f"file://{tmp_path}/archive", "default")
+    last = chain.end().link
+    assert (last.owner.generation, last.owner.config.session_ttl_s, chain.read(1).members[0].port) == (7, 20, 14000)
+    for saved in (chain.state(last), read_saved(tmp_path / "replica-0")):
+        assert saved is not None
+        assert (saved.snapshot, saved.values, saved.python) == (snapshot, values, header.python)
+
+    votes = read_votes(tmp_path / "acceptor-0")
+    assert votes is not None
+    assert votes.manifest is not None
+    assert (votes.joined, votes.dropped_below, votes.manifest.generation) == ((VIEW,), header.slot, 7)
+    assert msgspec.msgpack.decode(votes.manifest.config, type=Config).session_ttl_s == 20
+    with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
+        assert tuple(each.pvalue.value for each in storage.load() if isinstance(each, Accepted)) == values
 
 
 @each_of(BACKUPS)

@@ -1,6 +1,7 @@
 """Write golden files of the present format: ``python -m tests.formats.write``, under two versions of Python.
 
-A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. Files are never replaced.
+A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. A ``.zip`` has the same
+history as an archive, a replica's directory and an acceptor's directory. Files are never replaced.
 ``attributes.json`` gets a line for each new tag or version; its other lines stay as they are.
 """
 
@@ -11,7 +12,9 @@ import gc
 import inspect
 import json
 import os
+import shutil
 import sys
+import tempfile
 import zlib
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -21,13 +24,21 @@ import msgspec
 
 import concoord_ray as concoord
 from concoord_ray import objects
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo
 from concoord_ray.classic import samples
 from concoord_ray.client.keys import call_key
-from concoord_ray.disk.files import write_file
+from concoord_ray.config import Config
+from concoord_ray.disk.durable import Manifest
+from concoord_ray.disk.files import SnapshotFiles, write_file
+from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.versions import ship_by_value
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import Call, CloseSession, Delete, ObjectInfo, encode_message
-from concoord_ray.protocol.snapshots import STATE_FORMAT
+from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.snapshots import STATE_FORMAT, header
+from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
 from tests.machine.log import Client, Handle, calling, result
 from tests.machine.restored import RestoredLog
@@ -121,6 +132,29 @@ def attributes_by_tag() -> dict[str, str]:
     return dict(sorted(found.items()))
 
 
+def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> None:
+    """Store a snapshot and the slots after it in an archive and on a replica's disk, and those slots as votes."""
+    slot, config, python = header(snapshot).next_slot, Config(session_ttl_s=20.0), sys.version_info.minor
+    segment = Segment("here", slot, tuple(batches[slot:]))
+
+    chain = Chain(f"file://{folder}/archive", "default")
+    run = RunInfo("run", "here", 7, "here", 1, f"3.{python}", {"session_ttl_s": config.session_ttl_s})
+    chain.claim(run, None, (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),), snapshot)
+    claim = chain.read(1)
+    link = ChainLink(2, LinkKind.LOG, run, claim.wall_ns, claim.as_of_ns, segment.next_slot, claim.snapshot)
+    chain.append(link, claim, segment)
+
+    snapshots = SnapshotFiles(folder / "replica-0", ensemble="here")
+    snapshots.write(slot, snapshot)
+    LogFiles(snapshots.directory).append(segment)
+    snapshots.close()
+
+    with opened(folder / "acceptor-0", ensemble="here") as storage:
+        manifest = Manifest("default", "here", bytes(32), msgspec.msgpack.encode(config), 7, VIEW, (), python)
+        votes = [accepted(each, batches[each]) for each in range(slot, len(batches))]
+        storage.append([manifest, *START, *votes, Truncated(slot, 0)])
+
+
 def main() -> None:
     backup = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
     if backup.exists():
@@ -135,10 +169,14 @@ def main() -> None:
     holder, ids = first_half()
     log = holder.log
     assert isinstance(log, RestoredLog)
-    write_file(backup, log.machines[0].snapshot(), ensemble="here", slot=len(log.batches))
+    snapshot = bytes(log.machines[0].snapshot())
+    write_file(backup, snapshot, ensemble="here", slot=len(log.batches))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     backup.with_suffix(".log").write_bytes(zlib.compress(encode_message(log.batches)))
+    with tempfile.TemporaryDirectory() as folder:
+        write_directories(Path(folder), snapshot, log.batches)
+        shutil.make_archive(str(backup.with_suffix("")), "zip", folder)
 
 
 if __name__ == "__main__":
