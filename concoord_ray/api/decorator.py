@@ -38,12 +38,14 @@ from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, o
 from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner
+from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.resolving import package_of
+from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import encode, encode_arguments, encode_class
 from concoord_ray.pickling.versions import (
     PYTHON,
@@ -60,6 +62,7 @@ from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
     About,
     Create,
+    EndWait,
     HandleRef,
     Keep,
     Keeping,
@@ -517,6 +520,7 @@ def upgrade(
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)
     info = _send_upgrade(handle, command)
+    confirm_upgrade(handle.concoord_attachment().client, info)
     handle.concoord_update(info)
     if info.about.class_id != about.class_id:
         text = (
@@ -554,6 +558,24 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
             if missing.keys() <= spares.keys():
                 raise
             spares.update(missing)
+
+
+def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
+    """Raise Quarantined if an upgrade that was answered with ``info`` has been rolled back since.
+
+    An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before it proposes
+    another slot. So this asks for another slot, after which the upgrade is either safe or known to be rolled back.
+    """
+    try:
+        client.call(EndWait(0))  # No call has this number, so the command does nothing.
+        version = client.call(Lookup("", info.object_id), readonly=True).version
+    except (Overloaded, QuorumLost, SessionExpired) as error:  # They would say that the upgrade was not executed.
+        raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error
+    if version < info.version:
+        raise Quarantined(
+            f"The upgrade of {named(info)} has crashed on all replicas but the leader, which was lost just then. The "
+            f"object has its old class, and may be quarantined. Fix the code, and upgrade again."
+        )
 
 
 def attach_or_init(ensemble: str) -> Attachment:

@@ -21,7 +21,9 @@ from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Frozen, Group, KeptRelease, Record, Suspension, owner_of
+from concoord_ray.store.keys import UsedKey
 from concoord_ray.store.sessions import Answer
+from concoord_ray.store.table import value
 
 #: A frozen group keeps this many releases, and refuses further ones like other calls.
 _MOST_RELEASES = 100_000
@@ -60,11 +62,13 @@ def _end_suspensions(calls: Calls, records: Iterable[Record]) -> None:
     suspended = {record.info.object_id: record for record in records if record.suspension is not None}
     for record in suspended.values():
         record.suspension = None
-    for alarm in state.timers.live() if suspended else ():
-        if alarm.deadline_ns == ON_HOLD_NS and owner_of(alarm) in suspended:
-            alarm.deadline_ns = state.time_ns + 1
-            state.timers.set(alarm)
-            calls.may_have_timers = True
+    if suspended:
+        alarms = state.timers.live()
+        for alarm in alarms:
+            if alarm.deadline_ns == ON_HOLD_NS and owner_of(alarm) in suspended:
+                alarm.deadline_ns = state.time_ns + 1
+        state.timers.reset(alarms)  # The old deadlines would be live again if the timers were put on hold once more.
+        calls.may_have_timers = True
 
 
 def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
@@ -93,7 +97,7 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
     state.note_holders([group])
 
 
-def keep_release(calls: Calls, session: int, seq: int, command: Call) -> bool:
+def keep_release(calls: Calls, session: int, seq: int, command: Call, *, is_in_incident: bool = False) -> bool:
     """Keep a call that gives back a grant until its group thaws, if that is frozen. Returns whether it does."""
     state = calls.state
     group = state.objects.group(command.object_id)
@@ -102,7 +106,7 @@ def keep_release(calls: Calls, session: int, seq: int, command: Call) -> bool:
     if len(group.frozen.releases) >= _MOST_RELEASES:
         return False
     call = replace(command, args=bytes(command.args))  # Large ones are a memoryview.
-    group.frozen.releases.append(KeptRelease(state.next_slot, session, seq, call))
+    group.frozen.releases.append(KeptRelease(state.next_slot, session, seq, call, is_in_incident))
     return True
 
 
@@ -136,19 +140,40 @@ def _thaw_loaded(calls: Calls, group: Group, frozen: Frozen) -> None:
             waiter.primitive._gone(waiter)
         calls.give_back(frozen.void_grants)
         for release in frozen.releases:
-            _release(calls, release)
+            _release(calls, group, release)
         for scope, primitive in ended:
             primitive._release_scope(scope)
 
 
-def _release(calls: Calls, release: KeptRelease) -> None:
-    """Make a kept release. Its caller has an answer already, so its result or exception is dropped."""
+def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
+    """Make a kept release. Its caller has got None already, so its result or exception is dropped.
+
+    A release among discarded calls is made only while its caller holds something, since its grant may be discarded too.
+    """
     state, call = calls.state, release.call
-    state.objects.call(CallContext(calls, release.session, release.seq, call.owner, call.object_id), call)
+    context = CallContext(calls, release.session, release.seq, call.owner, call.object_id)
     session = state.sessions.get(release.session)
+    held = () if session is None else session.holdings.get(context.owner.scope, ())
+    if (release.is_in_incident and not any(map(group.has, held))) or not _uses_key(calls, call):
+        return
+    state.objects.call(context, call)
     if session is not None and release.seq in session.parked:
         calls.withdraw((session.parked[release.seq],))
     state.grants.pop((release.session, release.seq), None)
+
+
+def _uses_key(calls: Calls, call: Call) -> bool:
+    """Use up the idempotency key of a kept release, if it has one. Returns False if an earlier call has used it."""
+    state, key = calls.state, call.key
+    if key is None or state.objects.record(call.object_id) is None:
+        return True
+    is_new = state.keys.find(call.object_id, key.text) is None
+    if is_new:
+        none = value(None)
+        state.keys.add(
+            UsedKey(call.object_id, key.text, call.method, key.fingerprint, state.time_ns, none.outcome, none.payload)
+        )
+    return is_new
 
 
 def adopt(calls: Calls, source: Calls, object_id: int) -> None:

@@ -12,12 +12,13 @@ from typing import Any
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.freezing import keep_release
 from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.store.keys import UsedKey
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import raised, refuse
+from concoord_ray.store.table import raised, refuse, value
 
 #: Makes the answer from a method's result, given session, seq, object, method and result. None if it has one already.
 Finish = Callable[[Session, int, int, str, Any], "Answer | None"]
@@ -34,7 +35,8 @@ class KeyedCalls:
     def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer:
         """Return the answer that the key has. If the key is new, execute the call first.
 
-        A call that the ensemble refuses, for example during a quarantine, does not use up its key.
+        A call that the ensemble refuses, for example during a quarantine, does not use up its key. A release that
+        is kept for a frozen group uses it up when the group thaws.
         """
         state, config = self._calls.state, self._config
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
@@ -54,6 +56,8 @@ class KeyedCalls:
                 f"or start the ensemble with a larger limit, or a shorter idempotency_ttl_s."
             )
             return refuse(Overloaded(text))
+        if state.quarantines.cases and keep_release(self._calls, session.id, seq, command):
+            return value(None)
         answer = (self._read if flags & MethodFlag.READONLY else self._execute)(session, seq, command)
         if answer.outcome is not REFUSED:
             self._store(command, key, answer)

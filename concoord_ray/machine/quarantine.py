@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.freezing import adopt, freeze, is_frozen, is_suspended, suspend, thaw
+from concoord_ray.machine.freezing import adopt, freeze, is_frozen, is_suspended, keep_release, suspend, thaw
 from concoord_ray.machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
@@ -179,15 +179,17 @@ class Quarantines:
     def enforce(self, verdicts: Iterable[Verdict], entry: Entry | None) -> None:
         """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests.
 
-        Groups are frozen first. Suspending an object runs hooks, and one of the verdicts may be about these.
+        Groups are frozen first. Suspending an object runs hooks, and one of the verdicts may be about these. A fault
+        that recurs after its command was refused lies in the entry's acknowledgements, and so costs a quarantine.
         """
         objects = self._objects
         for verdict in sorted(verdicts, key=_costs_group, reverse=True):
             command = None if entry is None else _command_of(entry)
             is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(verdict.objects[0])
+            may_refuse = is_own and self._refusal is None and not verdict.keeps_calls
             if isinstance(command, Create) and verdict.objects == (objects.next_id,):
                 self._creation_at_fault = verdict
-            elif is_own and not verdict.keeps_calls and (verdict.is_missing_code or type(command) is not Call):
+            elif may_refuse and (verdict.is_missing_code or type(command) is not Call):
                 self._refusal = _refusal(verdict, command)
             else:
                 for object_id in verdict.objects:
@@ -197,7 +199,7 @@ class Quarantines:
         """Forget what ``enforce`` has decided about the entry that was executed."""
         self._refusal = self._creation_at_fault = None
 
-    def intercept(self, command: Command) -> Answer | None:
+    def intercept(self, entry: Entry, command: Command) -> Answer | None:
         """Return the answer to a command that must not execute now, or None if it may execute.
 
         A command does not execute if a verdict refuses it, or if it is kept to be replayed when its object is resumed.
@@ -221,7 +223,10 @@ class Quarantines:
             involved.append(objects.reserve(command))
         elif isinstance(command, Construct):
             objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
-        self._keep_call([each for each in involved if objects.info(each)], verdict or kept[0].verdict)
+        verdict = verdict or kept[0].verdict
+        self._keep_call([each for each in involved if objects.info(each)], verdict)
+        if type(command) is Call and not self._is_blamed(command, verdict):
+            keep_release(self._calls, entry.session, entry.seq, command, is_in_incident=True)
         return refuse(_KEPT)
 
     def begin(self, verdict: Verdict) -> None:
@@ -251,9 +256,12 @@ class Quarantines:
         runs_releases = before is None or before.runs_releases
         if type(command) is Call and command.object_id == info.object_id and self._objects.gives_back(command):
             # The fault may be that of a guarded call which the release has woken. If not, there is a second verdict.
-            runs_releases = before is None and verdict.method != f"{info.class_name}.{command.method}"
+            runs_releases = before is None and not self._is_blamed(command, verdict)
         self._state.cases[info.object_id] = QuarantineCase(replace(verdict, objects=()), component=info.object_id)
         suspend(self._calls, record, refuse(_error(info, verdict, 0)), runs_releases=runs_releases)
+
+    def _is_blamed(self, call: Call, verdict: Verdict) -> bool:
+        return verdict.method == f"{self._objects.class_name(call.object_id)}.{call.method}"
 
     def _freeze(self, object_id: int, verdict: Verdict) -> None:
         cases, members = self._state.cases, self._objects.group_of(object_id)
@@ -262,7 +270,7 @@ class Quarantines:
             return
         incident = verdict.answered_below if verdict.keeps_calls else 0
         for each in members:
-            cases[each] = QuarantineCase(replace(verdict, objects=()), incident, component=members[0])
+            cases[each] = QuarantineCase(replace(verdict, objects=()), incident, component=object_id)
         info = self._objects.info(object_id) or self._objects.info(members[0])
         assert info is not None
         freeze(self._calls, object_id, refuse(_error(info, verdict, len(members) - 1)))
@@ -322,9 +330,11 @@ class Quarantines:
     def upgrade(self, record: Record, command: Upgrade) -> Answer | None:
         """Give an object another class, which also gets its kept calls, and end its quarantine. Raises CannotExecute.
 
-        If the upgrade raises, nothing changes and the error is returned.
+        If the upgrade raises, nothing changes and the error is returned. If another object of the group could not be
+        pickled, it has None in place of a value now, and stays suspended until it is upgraded or resumed itself.
         """
         object_id, data = command.object_id, record.group.data
+        case = self._state.cases.get(object_id) if record.group.frozen is not None else None
         if self.has_kept_calls(object_id):
             error = self._catch_up(object_id, command)
         elif data is not None and not len(data):  # Other replicas may still have the object in memory.
@@ -335,6 +345,10 @@ class Quarantines:
             error = self._objects.upgrade(self._calls.own_context(), record, command)
         if error is None:
             self._thaw(object_id, (object_id,))
+            spoilt = None if case is None or case.component == object_id else self._objects.record(case.component)
+            if case is not None and spoilt is not None and case.verdict.method == snapshot.REFUSED:
+                self._suspend(spoilt, case.verdict, None)
+                self._calls.applied.quarantined = self.listed()
         return error
 
     def _thaw(self, blamed: int, object_ids: Iterable[int]) -> None:
@@ -509,7 +523,7 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
     if verdict.keeps_calls:
         calls = " Its data and all answered calls are kept; if a library has changed, put back what is missing."
     elif verdict.method == snapshot.REFUSED:
-        calls = " After an upgrade it has None in place of any value such as a generator or a file."
+        calls = " After an upgrade of any object in its group, it has None in place of a generator, a file or the like."
     elif verdict.answered_below:
         calls = (
             f" The leader changed meanwhile: if the last one answered calls of this object in slots {verdict.slot} to "

@@ -40,6 +40,7 @@ class QuarantineCase(msgspec.Struct, array_like=True):
     #: The number of those calls.
     calls: int = 0
     #: Objects that share state, or that one such call names together, have the same number. They are resumed together.
+    #: It is the id of the object at fault, unless kept calls have joined several groups.
     component: int = 0
 
 

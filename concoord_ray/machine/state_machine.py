@@ -328,7 +328,7 @@ class StateMachine:
         """Execute a command that is seen for the first time, and then the guarded calls that it has made ready."""
         calls = self.calls
         state = calls.state
-        if not state.quarantines.pending or (answer := self._quarantines.intercept(command)) is None:
+        if not state.quarantines.pending or (answer := self._quarantines.intercept(entry, command)) is None:
             answer = self._handlers[type(command)](session, entry.seq, command)
         if answer is not None:
             if session.id in state.sessions:

@@ -17,6 +17,7 @@ import sys
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -115,10 +116,15 @@ class DroppingPickler(StatePickler):
             reducer = self.dispatch_table.get(kind)
             return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
         except TypeError as error:
-            if kind.__module__ in ("builtins", "_io") or "cannot pickle" in summary_of(error):
+            # An error that names another type comes from something inside the value, which has other data too.
+            is_refused = f"{kind.__name__}' " in (text := summary_of(error)) and "cannot pickle" in text
+            if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
                 self._dropped.append(kind)
                 return type(None), ()
             raise
+
+    def _may_drop(self, obj: Any) -> bool:
+        return True
 
 
 def named(info: ObjectInfo) -> str:
@@ -126,12 +132,21 @@ def named(info: ObjectInfo) -> str:
     return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
 
 
-def failure(error: BaseException, objects: list[tuple[ObjectInfo, Any]]) -> SnapshotFailed:
-    """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object."""
+def failure(
+    error: BaseException, objects: list[tuple[ObjectInfo, Any]], timers: Iterable[tuple[ObjectInfo, Any]] = ()
+) -> SnapshotFailed:
+    """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object.
+
+    ``timers`` has the pending timers of each object. The inside of this package's classes is searched last.
+    """
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
-    for info, instance in objects:
-        fault = fault_of(instance, others)
+    found = chain(
+        ((info, fault_of(instance, others)) for info, instance in objects),
+        ((info, fault_of(instance, others, has_ours=True)) for info, instance in objects),
+        ((info, fault_of(each, others, has_ours=True, place="a value of a pending timer")) for info, each in timers),
+    )
+    for info, fault in found:
         if fault is not None:
             text = f"Pickling has failed because of {named(info)}: {fault.text}{where}"
             return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
@@ -167,16 +182,16 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 
 
 @without_collections()
-def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
+def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, place: str = "") -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
-    value. It also skips instances of this package's classes, which can be pickled unless a user has put something
-    unpicklable into them. So the cost of creating an object does not depend on the size of the objects that it was
-    given.
+    value. Without ``has_ours`` it also skips instances of this package's classes, which can be pickled unless a user
+    has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
+    objects that it was given. ``place`` is shown instead of the path to the value at fault.
     """
     file = ChunkedBytes()
-    pickler = _Excerpt(file, instance, others)
+    pickler = _Excerpt(file, instance, others, has_ours=has_ours)
     try:
         pickler.dump(instance)
     except MemoryError:
@@ -184,7 +199,7 @@ def fault_of(instance: Any, others: dict[int, Any]) -> Fault | None:
     except BaseException as error:  # User code may raise anything.
         if is_too_deep(error):
             return Fault("self is nested too deeply", is_depth=True)
-        path = _path(instance, pickler.last)
+        path = place or _path(instance, pickler.last)
         return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
     try:
         Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): pickler.cut.__getitem__}).load()

@@ -38,13 +38,13 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Effects, Primitive, ReadOnlyEffects, Waiter, entered
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects, Waiter, entered
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
 from concoord_ray.runtime.methods import static
 from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_code
-from concoord_ray.store.groups import Group, Record
+from concoord_ray.store.groups import Group, Record, owner_of
 
 Reference = tuple[Any, ...]
 #: (id of a ``Code``, reference) for each class, function or variable that it exports, by identity.
@@ -342,6 +342,10 @@ class _StoredCodePickler(StatePickler):
 class _DroppingData(DroppingPickler, _OutOfOrder):
     """Pickles as much of a group's data as can be pickled."""
 
+    @override
+    def _may_drop(self, obj: Any) -> bool:
+        return identity(obj) not in self._records
+
 
 class _DroppingCode(DroppingPickler, _StoredCodePickler):
     """Pickles as much of a ``Code`` as can be pickled."""
@@ -378,7 +382,7 @@ class Writer:
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
-            raise failure(error, _instances(group)) from error
+            raise failure(error, _instances(group), _timers(group, targets)) from error
 
     def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
         """Return all that can be reached from the objects ``roots`` and from ``targets``.
@@ -483,6 +487,14 @@ def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[An
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
     return [(record.info, record.instance) for record in group.objects.values()]
+
+
+def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]]]:
+    by_id: dict[int, list[Alarm]] = {}
+    for target in targets:
+        if type(target) is Alarm:
+            by_id.setdefault(owner_of(target), []).append(target)
+    return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 
 
 class _Loading(ReadOnlyEffects):

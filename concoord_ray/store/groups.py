@@ -76,6 +76,8 @@ class KeptRelease(msgspec.Struct, frozen=True, array_like=True):
     session: int
     seq: int
     call: Call
+    #: Whether it is one of the kept calls of an incident. It then runs at the thaw only if those were discarded.
+    is_in_incident: bool = False
 
 
 class Frozen(msgspec.Struct):

@@ -35,7 +35,7 @@ from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.store.code import LOCAL, Code, Library
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer, removed_method
-from concoord_ray.store.groups import Group, InboundReferences, Record
+from concoord_ray.store.groups import Group, InboundReferences, Record, Stub
 
 #: A budget so large that a digest covers the whole value instead of a sample.
 _UNLIMITED = 1 << 40
@@ -252,7 +252,7 @@ class Rebuild(Reader):
             elif new:
                 self._inbound.replace(lambda target: new.get(identity(target), target))
         elif group.frozen is None:
-            self._inbound.replace(lambda stub: loaded.targets[stub.index] if group.has(stub) else stub)
+            self._inbound.replace(lambda it: loaded.targets[it.index] if type(it) is Stub and group.has(it) else it)
         group.install(*loaded)
 
     @override

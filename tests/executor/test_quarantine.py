@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.api.decorator import confirm_upgrade
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
 from concoord_ray.machine.state import QuarantineState
 from concoord_ray.objects import Counter, Map, Queue
@@ -448,13 +449,26 @@ def test_the_fixed_class_gets_the_calls_that_only_a_lost_leader_has_survived() -
     with members(replicas=3, election_timeout_s=5.0) as here:  # Later, the followers would fetch the leader's state.
         picky, index = here.create(Picky).object_id, leader_of(here)
         call(here, picky, "add_only_in", here.roles[Role.REPLICA, index]._supervisor._executor.pid)
-        assert [call(here, picky, "add") for _ in range(20)][-1] == 21
+        futures = [here.client.submit(calling(picky, "add")) for _ in range(2000)]
+        assert futures[-1].result(PATIENCE_S) == 2001
         until(lambda: sum(bool(each.stopped) for each in here.directory().members) == 2)
         here.stop(Role.REPLICA, index)
         with pytest.raises(Quarantined, match="all answered calls are kept"):
             call(here, picky, "add")
         here.client.call(upgrading(picky, Tolerant))
-        assert call(here, picky, "add") == 22
+        assert call(here, picky, "add") == 2002
+
+
+@SLOW
+def test_an_upgrade_that_only_a_lost_leader_has_survived_is_not_confirmed() -> None:
+    with members(replicas=3, election_timeout_s=5.0) as here:
+        picky, index = here.create(Picky).object_id, leader_of(here)
+        pid = here.roles[Role.REPLICA, index]._supervisor._executor.pid
+        info = here.client.call(upgrading(picky, Tolerant, lambda _: os.getpid() == pid or os._exit(3)))
+        here.stop(Role.REPLICA, index)
+        with pytest.raises(Quarantined, match="has its old class"):
+            confirm_upgrade(here.client, info)
+        confirm_upgrade(here.client, here.client.call(upgrading(picky, Tolerant)))
 
 
 # A library changes between two starts.
@@ -590,8 +604,8 @@ def test_a_library_with_other_results_does_not_change_the_past(library: Library,
         user = here.create(Buggy).object_id
         assert call(here, user, "use_library", "scaled") == 3
         slot, roles = max(here.applied_slots()), [here.roles[Role.REPLICA, index] for index in range(3)]
-        until(lambda: all(role._service.replica.learner.first_slot >= slot for role in roles))
-        call(here, user, "add")  # The acceptor has heard of the truncation.
+        until(lambda: all(role._service.replica.truncation.durable_slot >= slot for role in roles))
+        call(here, user, "add")
         library.release("Renamed")
         restart(here)
         assert call(here, user, "read") == 4

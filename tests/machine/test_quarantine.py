@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import copy
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Lock, Map, Semaphore, WorkQueue
+from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import (
     Batch,
+    CallKey,
     Cancel,
     CloseSession,
     Delete,
+    DiscardCalls,
     Entry,
     FaultKind,
     Resume,
@@ -224,6 +228,39 @@ def test_a_migration_cancels_a_timer_of_a_frozen_group(log: JudgedLog, client: C
     assert client.call(bad, "add", 0) == 0
 
 
+def test_a_timer_that_is_put_on_hold_again_has_one_deadline(log: JudgedLog, client: Client) -> None:
+    bad = client.create(Worker)
+    client.call(bad, "add_later", 1)
+    for _ in range(3):
+        log.blame(bad)
+        log.pass_time(2)
+        assert len(log.machines[0].state.timers.live()) == 1
+        client.ask(Resume(bad))
+
+
+@BOTH_KINDS
+def test_a_wait_that_a_quarantine_has_ended_does_not_release_the_lock_of_another(
+    log: JudgedLog, client: Client, kind: FaultKind
+) -> None:
+    lock, other = client.create(Lock), log.open()
+    condition = client.create(Condition, Handle(lock))
+    client.call(condition, "acquire")
+    client.park(condition, "wait")
+    other.call(lock, "acquire")
+    log.blame(condition, kind=kind)
+    client.ask(calling(condition, "release"))  # The end of its ``with`` block.
+    client.ask(Resume(condition))
+    assert result(client.read(lock, "locked")) is True
+
+
+def test_a_second_fault_in_the_entry_of_a_refused_upgrade_quarantines(log: JudgedLog, client: Client) -> None:
+    """The entry's acknowledgements are executed even so, and may run a guard."""
+    bad, machine = client.create(Worker), log.machines[0]
+    verdicts = (Verdict((bad,), "a guard", "crashed", machine.next_slot, 0),) * 2
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(upgrading(bad, Fixed)),)), verdicts)
+    assert len(machine.quarantined) == 1
+
+
 # Kept calls.
 
 
@@ -248,23 +285,27 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
-def test_the_fixed_class_gets_the_kept_calls_of_an_object_that_cannot_be_loaded(
-    log: JudgedLog, client: Client, tmp_path: Path
-) -> None:
-    obstacle = str(tmp_path / "obstacle")
+def delicate(obstacle: Path) -> type:
+    """Return a class whose objects cannot be loaded while a file exists."""
 
     class Delicate(Worker):
         def __setstate__(self, state: Any) -> None:
-            assert not Path(obstacle).exists()
+            assert not obstacle.exists()
             vars(self).update(state)
 
-    bad = client.create(Delicate, Handle(client.create(Lock)))
+    return Delicate
+
+
+def test_the_fixed_class_gets_the_kept_calls_of_an_object_that_cannot_be_loaded(
+    log: JudgedLog, client: Client, tmp_path: Path
+) -> None:
+    bad = client.create(delicate(tmp_path / "obstacle"), Handle(client.create(Lock)))
     client.call(bad, "acquire")
     client.park(bad, "acquire")
     saved, slot = log.machines[0].snapshot(), len(log.batches)
     client.send(calling(bad, "release"))
     client.call(bad, "add", 2)
-    Path(obstacle).touch()
+    (tmp_path / "obstacle").touch()
     log.replay_with_fault(bad, slot, FaultKind.UNPICKLING, saved)
     client.upgrade(bad, Fixed)
     assert client.call(bad, "add", 0) == 200
@@ -298,3 +339,137 @@ def test_an_upgrade_is_refused_if_a_kept_upgrade_would_replace_it(log: JudgedLog
     log.replay_with_fault(bad, slot)
     with pytest.raises(CannotExecute, match="resume the object before"):
         client.upgrade(bad, Fixed)
+
+
+def test_a_migration_starts_a_timer_in_an_object_that_cannot_be_loaded(
+    log: JudgedLog, client: Client, tmp_path: Path
+) -> None:
+    bad = client.create(delicate(tmp_path / "obstacle"))
+    saved, slot = log.machines[0].snapshot(), len(log.batches)
+    client.call(bad, "add", 2)
+    (tmp_path / "obstacle").touch()
+    log.replay_with_fault(bad, slot, FaultKind.UNPICKLING, saved)
+    client.upgrade(bad, Fixed, lambda it: concoord.call_later(1, it.add))
+    log.pass_time(2)
+    assert client.call(bad, "add", 0) == 300
+
+
+@pytest.mark.parametrize("discards", [False, True])
+@pytest.mark.parametrize("cls", [Lock, Semaphore])
+def test_a_release_among_kept_calls_is_made_once(log: JudgedLog, client: Client, cls: type, discards: bool) -> None:
+    lock = client.create(cls)
+    bad = client.create(Worker, Handle(lock))
+    client.call(lock, "acquire")
+    slot = len(log.batches)
+    client.call(bad, "add")
+    for method in ("release", "acquire", "release"):
+        client.call(lock, method)
+    log.replay_with_fault(bad, slot)
+    if discards:
+        client.ask(DiscardCalls(bad))
+    client.ask(Resume(bad))
+    assert [client.call(lock, "acquire", False) for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_release_with_a_key_is_made_once(log: JudgedLog, client: Client, is_kept: bool) -> None:
+    permits = client.create(Semaphore, 0)
+    release, slot = replace(calling(permits, "release"), key=CallKey("once", b"")), len(log.batches)
+    if is_kept:
+        client.ask(release)
+        log.replay_with_fault(permits, slot)
+    else:
+        log.blame(permits, kind=FaultKind.HOOK)
+    for command in (release, release, Resume(permits), release):
+        result(client.ask(command))
+    assert [client.call(permits, "acquire", False) for _ in range(2)] == [True, False]
+
+
+# Values that cannot be pickled.
+
+
+class Reader(Worker):
+    def in_attribute(self) -> None:
+        self.rows = (n for n in range(3))
+
+    def in_timer(self) -> None:
+        concoord.call_later(5, self.read, (n for n in range(3)))
+
+    def in_waiter(self) -> Any:
+        return self.lock.put(n for n in range(3))
+
+    def in_queue(self) -> None:
+        self.lock.get()
+        self.lock.put(n for n in range(3))
+
+    def read(self, rows: Any) -> None: ...
+
+
+def spoil(log: JudgedLog, client: Client, object_id: int, method: str) -> Verdict:
+    """Call a method that stores a generator, and freeze its group. The second machine is then restored with a gap."""
+    first = log.machines[0]
+    log.machines[1] = StateMachine("here")
+    first.apply_batch(first.next_slot, Batch(0, 0, (client.entry(calling(object_id, method)),)))
+    (fault,) = first.save().faults
+    verdict = replace(fault, slot=first.next_slot)
+    first.apply_batch(first.next_slot, Batch(0, 0, (), verdicts=(verdict,)), [verdict])
+    first.take_applied()
+    log.batches += [b"", b""]
+    return fault
+
+
+@pytest.mark.parametrize(
+    ("method", "text"),
+    [
+        ("in_attribute", "Reader, object 2: self.rows (generator)"),
+        ("in_timer", "Reader, object 2: a value of a pending timer (generator)"),
+        ("in_waiter", "Queue, object 1: self._putters"),
+        ("in_queue", "Queue, object 1: self._items"),
+    ],
+)
+def test_a_value_that_cannot_be_pickled_is_found_anywhere(
+    log: JudgedLog, client: Client, method: str, text: str
+) -> None:
+    queue = client.create(Queue, 1)
+    bad = client.create(Reader, Handle(queue))
+    client.call(queue, "put", "first")
+    assert text in spoil(log, client, bad, method).cause
+
+
+def test_an_object_does_not_go_on_with_none_because_another_is_upgraded(log: JudgedLog, client: Client) -> None:
+    lock = client.create(Lock)
+    good, bad = client.create(Worker, Handle(lock)), client.create(Reader, Handle(lock))
+    spoil(log, client, bad, "in_attribute")
+    client.upgrade(good, Fixed)
+    assert (log.quarantined(), refused(client.ask(calling(bad, "add")))) == ({bad}, "Quarantined")
+    client.upgrade(bad, Fixed)
+    assert (log.quarantined(), client.call(bad, "add")) == (set(), 100)
+
+
+class Copying(Reader):
+    def __getstate__(self) -> Any:
+        return copy.deepcopy(vars(self))
+
+
+class Refusing(Reader):
+    def __getstate__(self) -> Any:
+        if hasattr(self, "rows"):
+            raise TypeError("cannot pickle 'Refusing' object")
+        return vars(self)
+
+
+class Outer(Worker):
+    def in_attribute(self) -> None:
+        self.inner = Copying()
+        self.inner.in_attribute()
+
+
+@pytest.mark.parametrize("cls", [Copying, Refusing, Outer])
+def test_an_upgrade_does_not_put_none_in_place_of_an_object_with_data(
+    log: JudgedLog, client: Client, cls: type
+) -> None:
+    bad = client.create(cls)
+    spoil(log, client, bad, "in_attribute")
+    first = log.machines[0]
+    first.apply_batch(first.next_slot, Batch(0, 0, (client.entry(upgrading(bad, Fixed)),)))
+    assert "cannot pickle" in str(error(client.only(first.take_applied().replies)))
