@@ -29,6 +29,8 @@ from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import actors, environment, ownership, records
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
+from concoord_ray.cluster.guest import guest_run
+from concoord_ray.cluster.liaison import start_guest, start_liaison
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     await_answer,
@@ -38,11 +40,12 @@ from concoord_ray.cluster.members import (
     check_disks,
     destroy,
     gather_status,
+    is_cluster_ending,
     missing_nodes,
     resize,
     stop,
 )
-from concoord_ray.cluster.records import NameRecord, Plan, Run
+from concoord_ray.cluster.records import NameRecord, Phase, Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, variable_of, with_environment
 from concoord_ray.config import Config
@@ -169,7 +172,8 @@ def init(
     ``archive`` is a URL (``s3://bucket/prefix``, ``gs://``, ``az://`` or ``file://``) under which the state outlives
     the cluster. The log gets there within two seconds, and a start on an empty cluster continues from it. If the last
     owner did not end in order, the start waits until that has been silent for ``archive_takeover_s``, and warns of what
-    may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive cannot be read.
+    may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive cannot be read. If another cluster runs
+    the ensemble, this cluster becomes its guest: it calls the members there, and takes over when they end.
 
     Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
     there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
@@ -221,6 +225,10 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
     plan, is_ours = _find_or_propose(name, config, given, until_s)
     if plan.config.archive:
         watch_exit()
+    run = records.find_run(plan)
+    if run is not None and run.host is not None and run.phase is Phase.STARTING:
+        _join(plan, until_s, is_ours=is_ours)
+        return plan
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
     else:
@@ -234,6 +242,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
                 destroy(plan)
             raise
     if plan.config.archive:
+        start_liaison(plan)
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         if is_ours:
             with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
@@ -242,6 +251,19 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
             stop(plan, until_s)
             return None
     return plan
+
+
+def _join(plan: Plan, until_s: float, *, is_ours: bool) -> None:
+    """Start what a guest lacks. The process that has registered it waits until it is ready to take over."""
+    if not is_ours:
+        start_liaison(plan)
+        return
+    try:
+        start_guest(plan, until_s)
+    except BaseException:
+        if records.is_guest(plan) and records.give_up(plan):
+            destroy(plan)
+        raise
 
 
 def _build_from_archive(plan: Plan, until_s: float) -> None:
@@ -287,10 +309,12 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
             return held.run.plan, False
         try:
             run = _next_run(name, config, given, until_s)
-        except ownership.OwnedElsewhere:
-            if records.find_record(name) == held:  # Otherwise those members may be this cluster's own.
-                raise
-            continue
+        except ownership.OwnedElsewhere as owned:
+            if records.find_record(name) != held:  # Those members may be this cluster's own.
+                continue
+            await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
+            of_guest = ownership.inherited(replace(config, archive=owned.archive), given, owned.link)
+            run = guest_run(name, of_guest, owned.link, until_s)
         # If the proposal fails, another process was faster, and the data may have changed since.
         if run is not None and records.propose(run, held):
             return run.plan, True
@@ -299,6 +323,11 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
 def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Run | None:
     """Return the run to start: from the nodes' disks, else from the archive, else empty. None means: look again."""
     size, chain = Size(config.acceptors, config.replicas), Chain(config.archive, name)
+    if is_cluster_ending(config):
+        raise ConfigurationError(
+            f"This cluster is being drained, so it does not start the ensemble {name!r} from {chain}. If it is to "
+            f"stay, add a node, or call 'concoord drain --undo'."
+        )
     lacks_nodes = missing_nodes(config, size)
     last = chain.last() if config.archive else None
     is_released = last is not None and last.kind is LinkKind.RELEASE

@@ -35,6 +35,7 @@ from concoord_ray.archive.link import NO_STATE, RunInfo
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster.driver_exit import watch_exit
+from concoord_ray.cluster.liaison import start_liaison
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     MemberStatus,
@@ -108,6 +109,7 @@ def backup(
     write, name = backup_writer(path), or_default(name)
     until_s = time.monotonic() + timeout_s
     attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
+    records.check_is_owner(name, "backup()")
     found = status(name)
     if found.leader is None or found.leader.applied_slot is None:
         raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
@@ -236,7 +238,8 @@ def restore(
     _flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
     if saved.values:  # On a follower if there is one, so that calls are not slowed.
-        replicas = sorted(_living(status(plan.name)), key=lambda replica: replica.is_leader)
+        living = [] if records.is_guest(plan) else _living(status(plan.name))  # A guest's own replica 0 is idle.
+        replicas = sorted(living, key=lambda replica: replica.is_leader)
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
         info = client.call(_reinstatement(saved, name, to, plan.config.max_payload_bytes))
@@ -275,6 +278,8 @@ def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, 
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
     state = build(plan, until_s, saved, progress)
+    if plan.config.archive:
+        start_liaison(plan)
     assert state is not None
     attachment_to(plan.name, plan.ensemble, plan.run_id).client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return state

@@ -240,6 +240,7 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     fields["quarantined"] = msgspec.to_builtins(status.quarantined)
     fields["tolerates_node_failures"] = status.tolerates_node_failures
     fields["tolerates_domain_failures"] = status.tolerates_domain_failures
+    fields["is_guest"] = status.is_guest
     fields["is_ready"] = status.is_ready
     fields["warnings"] = list(status.warnings)
     fields["stays_on_head"] = status.stays_on_head
@@ -296,6 +297,8 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 def problem_of(status: EnsembleStatus) -> str:
     """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
     recover = "concoord recover" + ("" if status.name == ensemble.or_default() else f" --name {status.name}")
+    if status.is_guest and not status.is_healthy:
+        return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:
         return (
             f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
@@ -582,7 +585,8 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         parents=[anywhere],
         help="move all members off a node, and return when it may go",
         description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
-        "no other node can take them, it may go once none of them leads and the others can do without them. The exit "
+        "no other node can take them, it may go once none of them leads and the others can do without them. An "
+        "ensemble with an archive ends in order when its last node is drained. The exit "
         "code is 1 if it is still needed after the timeout. Ray's own tasks and actors are not touched.",
     )
     parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")

@@ -47,7 +47,7 @@ from concoord_ray.ray_private import (
     monitor_mode,
     store_for_owner,
 )
-from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, gateway_index
+from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, MembersChanged, gateway_index
 from concoord_ray.roles.participant import exit_broken
 from concoord_ray.roles.wire import Result
 
@@ -222,11 +222,16 @@ _RECONCILER_POLL_S = 10.0
 class RayDiscovery(Discovery):
     """Finds the first view in Ray's GCS, and the registries by their actor names.
 
+    The clients and gateways of a guest find the registries of its host instead.
+
     Blocking requests to Ray run in threads, so the role's event loop never blocks.
     """
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
+        self._is_member = boot.role not in (Role.CLIENT, Role.GATEWAY)
+        #: The run whose registries were last returned.
+        self._run_id: str | None = None
         #: Set when the first view has been announced. ``view`` then reads it without waiting for its next poll.
         self.view_announced = asyncio.Event()
 
@@ -246,7 +251,16 @@ class RayDiscovery(Discovery):
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        layout = await asyncio.to_thread(records.find_layout, self._plan)
+        run = await asyncio.to_thread(records.find_run, self._plan)
+        if run is None:
+            return {}
+        host = run.host if run.is_guest and not self._is_member else None
+        last, self._run_id = self._run_id, (host or run.plan).run_id
+        if last not in (None, self._run_id):
+            raise MembersChanged
+        if host is not None:
+            return host.registries
+        layout = run.layout or Layout.first(self._plan.config)
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))
         return {r.member.index: (r.address, r.member.incarnation) for r in reports if r is not None}
@@ -748,8 +762,18 @@ def announce_view(plan: Plan, members: Sequence[Key]) -> None:
     wait([actor.announce_view.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
 
+_spared: set[str] = set()
+
+
+def spare(actor_name: str) -> None:
+    """Have ``kill`` skip an actor in this process. So an actor can stop the run that it belongs to."""
+    _spared.add(actor_name)
+
+
 def kill(actor_name: str) -> None:
     """Kill an actor for good, if it exists."""
+    if actor_name in _spared:
+        return
     with contextlib.suppress(ValueError):  # It is gone.
         ray.kill(ray.get_actor(actor_name, namespace=NAMESPACE), no_restart=True)
 

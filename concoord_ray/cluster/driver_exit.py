@@ -90,9 +90,9 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
         for each in attachments():
             if each.plan.run_id == plan.run_id and each.is_usable():
                 await_archive(each.client, _FLUSH_TIMEOUT_S)
-    elif is_last:
+    if is_last:
         stop(plan, until_s)
-    else:
+    elif records.find_view(plan) is not None:
         detach(plan.name)
         ownership.checkpoint(plan, until_s, _SNAPSHOT_BYTES)
 

@@ -15,7 +15,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -58,9 +58,17 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
     return found
 
 
+def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments: Any) -> Any:
+    """Return ``create(plan, *arguments)``, called where its actors inherit the members' environment.
+
+    Raises ConfigurationError.
+    """
+    return create(plan, *arguments) if is_inheritable(plan) else _ask(plan, "create", create, *arguments)
+
+
 def start_gateway(plan: Plan, node_id: str) -> Any:
     """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError."""
-    return actors.gateway_on(plan, node_id) if is_inheritable(plan) else _ask(plan, "start_gateway", node_id)
+    return with_members_environment(plan, actors.gateway_on, node_id)
 
 
 def learn_about_autoscaler(plan: Plan, until_s: float) -> None:

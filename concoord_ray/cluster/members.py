@@ -7,6 +7,7 @@ Ray's GCS, and then waits for the reconciler. So it continues even if the proces
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import socket
 import time
@@ -43,6 +44,7 @@ from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Lookup, NextSlot, Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
+from concoord_ray.ray_private import draining_nodes, is_gcs_in_memory
 from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
@@ -58,6 +60,8 @@ _LEAVE_TIMEOUT_S = 10.0
 #: The status has a note on a slow method that takes this share of the executor's time.
 _NOTED_SHARE = 0.1
 _RELEASE_ATTEMPT_S = 5.0
+#: How long the status of a guest waits for the other cluster's directory.
+_DIRECTORY_TIMEOUT_S = 3.0
 
 
 def missing_nodes(config: Config, size: Size) -> int:
@@ -129,6 +133,12 @@ def build(
     return state
 
 
+def await_members(plan: Plan, until_s: float) -> None:
+    """Start the missing actors of a guest, and wait until they answer. Raises ConfigurationError."""
+    environment.learn_about_autoscaler(plan, until_s)
+    _first_reports(plan, until_s)
+
+
 def _stopped(plan: Plan) -> ConfigurationError:
     return ConfigurationError(
         f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
@@ -188,9 +198,14 @@ def stop(plan: Plan, until_s: float) -> None:
     Raises ArchiveUnavailable or QuorumLost if the archive does not get it. The run then goes on serving if the trouble
     was known beforehand. Safe to repeat.
     """
+    while plan.config.archive and not records.prevent_takeover(plan):
+        if time.monotonic() > until_s:
+            raise ArchiveUnavailable(f"{plan.name!r} is still taking its archive over, and was not stopped. Try again.")
+        time.sleep(_LOOK_AGAIN_S)
     if plan.config.archive and records.is_running(plan) and records.find_view(plan) is not None:
         outcome = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
         ownership.await_writer(plan, until_s, outcome)
+    records.mark_ending(plan)  # First, or other threads of this process would attach again.
     detach(plan.name)
     destroy(plan, release_until_s=until_s)
 
@@ -378,6 +393,7 @@ def resize(
             raise ConfigurationError(
                 f"resize to {number!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
             )
+    records.check_is_owner(plan.name, "resize()")
     attachment = attachment_to(plan.name, plan.ensemble)
     if attachment.plan.ensemble != plan.ensemble:
         raise _shut_down(plan)
@@ -450,6 +466,8 @@ def find_node(text: str | None) -> str:
 def drain(node_id: str, timeout_s: float) -> None:
     """Move the members of all ensembles off a node, and return when the node can be removed safely.
 
+    If that leaves no node for an ensemble with an archive, wait until the ensemble has ended in order.
+
     Raises CallTimeout after ``timeout_s``. Safe to repeat.
     """
     until_s = time.monotonic() + timeout_s
@@ -457,7 +475,7 @@ def drain(node_id: str, timeout_s: float) -> None:
         records.mark_drained(gone, is_drained=False)
     records.mark_drained(node_id, is_drained=True)
     for plan in filter(None, map(records.find_plan, records.plan_names())):
-        while records.is_active(plan) and (why := _why_needed(plan, node_id)):
+        while why := _why_needed(plan, node_id):
             if time.monotonic() > until_s:
                 raise CallTimeout(
                     f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
@@ -466,7 +484,22 @@ def drain(node_id: str, timeout_s: float) -> None:
             time.sleep(2 * _LOOK_AGAIN_S)
 
 
+def is_cluster_ending(config: Config) -> bool:
+    """Return whether a run with these settings has to release its archive now, because its cluster is about to end."""
+    if not config.archive:
+        return False
+    nodes = actors.find_nodes()
+    is_head_going = any(nodes[each].is_head for each in draining_nodes() & nodes.keys())
+    return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())
+
+
 def _why_needed(plan: Plan, node_id: str) -> str:
+    run = records.find_run(plan)
+    if run is not None and plan.config.archive and (run.phase is Phase.ENDING or is_cluster_ending(plan.config)):
+        report = ownership.find_report(plan)
+        return f"it has not released its archive yet{f' ({report.error})' if report and report.error else ''}"
+    if run is None or run.phase is Phase.ENDING or run.is_guest:
+        return ""
     layout = records.find_layout(plan)
     reports = actors.describe(plan, layout.members(plan.config)).reports
     why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
@@ -535,6 +568,8 @@ class EnsembleStatus:
     #: For how many seconds the archive has lacked something that was acknowledged; 0 if it lacks nothing. None without
     #: an archive, or without a leader.
     archive_lag_s: float | None = None
+    #: Whether the members run in another cluster, which owns the archive. ``quarantined`` is known only there.
+    is_guest: bool = False
 
     @property
     def is_ready(self) -> bool:
@@ -555,11 +590,30 @@ class EnsembleStatus:
 
 def gather_status(plan: Plan) -> EnsembleStatus:
     """Ask all members at once, and return what they report; wait about a second for those that do not answer."""
-    found = actors.gateways_of(plan)
-    nodes = [str(node) for _, node in found]
-    layout = records.find_layout(plan)
-    members = layout.members(plan.config)
-    reports, faults = actors.describe(plan, [*members, *found])
+    gateways, layout = actors.gateways_of(plan), records.find_layout(plan)
+    reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways])
+    own = _status_of(plan, Observed(plan.config, layout, actors.find_nodes(), reports), faults, gateways)
+    return _status_of_guest(plan, own) if records.is_guest(plan) else own
+
+
+def _status_of_guest(plan: Plan, own: EnsembleStatus) -> EnsembleStatus:
+    """Return the state of the members in the other cluster, by its directory. ``own`` is of this cluster's members."""
+    participant = attachment_to(plan.name, plan.ensemble, plan.run_id).client.tracker.participant
+    until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
+    while not (directory := participant.listed).members and time.monotonic() < until_s:
+        time.sleep(_LOOK_AGAIN_S)
+    status = _status_of(plan, placement.observed_in(directory), {}, [])
+    waiting = (*own.acceptors, *own.replicas, *own.registries)
+    absent = ", ".join(f"{each.role} {each.index}" for each in waiting if not each.alive)
+    warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
+    note = f"the members run in another cluster, which owns {ownership.chain_of(plan)}. This one takes over after it."
+    warnings, notes = (*status.warnings, *warning), (note, *status.notes)
+    return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
+
+
+def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found: list[actors.Key]) -> EnsembleStatus:
+    """Return the status that follows from members' reports and faults. ``found`` are the gateways."""
+    nodes, members, reports = [str(node) for _, node in found], seen.layout.members(seen.config), seen.reports
     views = [report.view for key, report in reports.items() if key[0] is Role.REPLICA and report.view is not None]
     tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
     furthest = max(reports.values(), key=lambda report: (report.is_leader, report.applied_slot), default=None)
@@ -584,7 +638,6 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     for node in nodes:
         report = reports.get((Role.GATEWAY, node))
         gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
-    seen = Observed(plan.config, layout, actors.find_nodes(), reports)
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = ownership.best_report(reports.values())
     has_ended = archive is not None and archive.is_ending
@@ -600,7 +653,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         voters=None if view is None else len(view.acceptors),
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
-        tolerates_domain_failures=max(0, seen.tolerance().domains) if plan.config.failure_domain else None,
+        tolerates_domain_failures=max(0, seen.tolerance().domains) if seen.config.failure_domain else None,
         warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),

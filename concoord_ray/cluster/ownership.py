@@ -62,6 +62,8 @@ class OwnedElsewhere(ConfigurationError):
             f"first, or give another archive=."
         )
         self.link = link
+        #: The archive's URL, as in ``Config``.
+        self.archive = str(chain).rpartition("/")[0]
 
 
 class Overtaken(ConfigurationError):

@@ -33,7 +33,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.directory import Directory, MemberReport
 
 _MARKET_LABEL = "ray.io/market-type"
 
@@ -86,6 +86,12 @@ def usable_nodes(nodes: Mapping[str, Node], config: Config) -> list[Node]:
     """Return the nodes that may get members."""
     head = sole_node(nodes, config)
     return [node for node in nodes.values() if node.fits(config)] if head is None else [head]
+
+
+def is_last_drain(nodes: Mapping[str, Node], config: Config) -> bool:
+    """Return whether all nodes that may get members are being drained, so that the members have nowhere to go."""
+    undrained = {node.id: replace(node, is_draining=False) for node in nodes.values()}
+    return {nodes[node.id].is_draining for node in usable_nodes(undrained, config)} == {True}
 
 
 def matches(value: str | None, term: str) -> bool:
@@ -255,6 +261,18 @@ class Observed:
             if self.serves(role, index) and (node := self.node_of(index)) and not (after_drains and node.is_draining)
         ]
         return _tolerance(members, self.view.quorum, self.config)
+
+
+def observed_in(directory: Directory) -> Observed:
+    """Return what a directory shows of an ensemble, for a process in another cluster. It has only the nodes in use."""
+    found = [each for each in directory.members if each.member.role is not Role.GATEWAY]
+    view = directory.newest_view() or View(-1, (), ())
+    indices = (*view.replicas, *(each.index for each in view.acceptors))
+    nodes = dict.fromkeys(indices, "") | {each.member.index: each.node_id for each in found}
+    config = Config(registries=1 + max(map(position_of, directory.registries()), default=0))
+    reports: dict[tuple[Role, int | str], MemberReport] = {(r.member.role, r.member.index): r for r in found}
+    layout = Layout(Size(len(view.acceptors), len(view.replicas)), nodes)
+    return Observed(config, layout, {each.node_id: Node(each.node_id) for each in found}, reports)
 
 
 class NewLayout(NamedTuple):

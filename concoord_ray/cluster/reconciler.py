@@ -17,7 +17,7 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -220,9 +220,9 @@ class ReconcilerActor:
         """Record whether the cluster has an autoscaler, for a process that is not on the head."""
         actors.look_for_autoscaler()
 
-    def start_gateway(self, node_id: str) -> Any:
-        """Return a node's gateway. If there is none, start it in the members' environment."""
-        return actors.gateway_on(self._plan, node_id)
+    def create(self, create: Callable[..., Any], *arguments: Any) -> Any:
+        """Return ``create(plan, *arguments)``. The actors that this starts have the members' environment."""
+        return create(self._plan, *arguments)
 
     def versions_of(self, modules: list[str]) -> Any:
         """Return the version of each of these modules in the members' environment."""

@@ -31,6 +31,8 @@ import msgspec
 
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.ray_private import MonitorMode, records
 from concoord_ray.roles.directory import Boot
@@ -112,6 +114,11 @@ class Plan(msgspec.Struct, frozen=True):
         return self.actor_name(Role.CLIENT, "reconciler")
 
     @property
+    def liaison_name(self) -> str:
+        """The name of the liaison's actor in Ray. Only a run with an archive has one."""
+        return self.actor_name(Role.CLIENT, "liaison")
+
+    @property
     def group_name(self) -> str:
         """The prefix of the names of the run's placement groups."""
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
@@ -141,6 +148,16 @@ class LoggedEvent(msgspec.Struct, frozen=True, order=True):
     text: str
 
 
+class HostRun(msgspec.Struct, frozen=True):
+    """The run in another cluster whose members serve a guest's clients."""
+
+    run_id: str
+    #: The address and incarnation of each registry, by index.
+    registries: dict[int, tuple[Address, int]]
+    #: Whether the guest is taking over from it.
+    is_succeeded: bool = False
+
+
 class Run(msgspec.Struct, frozen=True):
     """Everything that the GCS stores about a run."""
 
@@ -153,6 +170,19 @@ class Run(msgspec.Struct, frozen=True):
     view: View | None = None
     #: The latest events, newest first.
     events: tuple[LoggedEvent, ...] = ()
+    #: Set if the run has begun as a guest (``cluster.guest``). It is ``STARTING`` until it has taken over.
+    host: HostRun | None = None
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the members of another cluster serve this run's clients."""
+        return self.host is not None and self.view is None
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this run may have claimed its host's archive, and cannot release it yet."""
+        return self.phase is Phase.STARTING and self.host is not None and self.host.is_succeeded
+
     #: Whether it restarts from disks whose log ends with a last view. All that it can do is release its archive.
     has_ended: bool = False
 
@@ -276,6 +306,47 @@ def is_active(plan: Plan) -> bool:
     """Return whether the plan's run is the current one, and is either starting or running."""
     run = find_run(plan)
     return run is not None and run.phase is not Phase.ENDING
+
+
+def is_guest(plan: Plan) -> bool:
+    """Return whether the plan's run is the current one, and the members of another cluster serve its clients."""
+    run = find_run(plan)
+    return run is not None and run.is_guest
+
+
+def check_is_owner(name: str, what: str) -> None:
+    """Raise ConfigurationError if the named ensemble runs in another cluster. ``what`` needs its members' actors."""
+    run = find_record(name).run
+    if run is not None and run.is_guest:
+        raise ConfigurationError(
+            f"The ensemble {name!r} runs in another cluster, and this one is only its guest. Call {what} there."
+        )
+
+
+def set_host(plan: Plan, host: HostRun) -> None:
+    """Record whose members serve a guest's clients, and where these find them."""
+    _update(plan, lambda run: msgspec.structs.replace(run, host=host))
+
+
+def mark_taking_over(plan: Plan, *, is_taking_over: bool) -> bool:
+    """Record whether a guest is taking over. Return whether it is now, which it never is once it is being stopped."""
+
+    def marked(run: Run) -> Run:
+        host = run.host and msgspec.structs.replace(run.host, is_succeeded=is_taking_over)
+        return msgspec.structs.replace(run, host=host)
+
+    run = _update(plan, marked)
+    return run is not None and run.is_taking_over
+
+
+def prevent_takeover(plan: Plan) -> bool:
+    """Mark a guest as ending. Return False, and change nothing, while it is taking over. Other runs are not changed."""
+
+    def ended(run: Run) -> Run:
+        return msgspec.structs.replace(run, phase=Phase.ENDING) if run.is_guest and not run.is_taking_over else run
+
+    run = _update(plan, ended)
+    return run is None or not run.is_taking_over
 
 
 def erase(plan: Plan, following: Plan | None = None) -> None:

@@ -170,6 +170,7 @@ class Participant(LinksOwner):
         self.boot = boot
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self._last_push = 0.0, Directory(())
         self._host = host
         self._discovery = discovery
         self._owner = owner
@@ -190,6 +191,12 @@ class Participant(LinksOwner):
     def directory(self) -> Directory:
         """The directory, as far as this process has heard."""
         return self._directory_cache.directory
+
+    @property
+    def listed(self) -> Directory:
+        """The directory as a registry has just pushed it, without members that are gone. Empty if none has."""
+        pushed_at_s, directory = self._last_push
+        return directory if time.monotonic() - pushed_at_s < SILENT_AFTER_S else Directory(())
 
     async def start(self) -> None:
         """Start to listen, to find the registries, and to tick."""
@@ -251,6 +258,8 @@ class Participant(LinksOwner):
 
     def learn(self, source: Member, directory: Directory) -> None:
         """Merge a directory from a registry or another member."""
+        if source.role is Role.REGISTRY:
+            self._last_push = time.monotonic(), directory
         self._directory_cache.told(source, directory, time.monotonic(), self.links.is_linked)
         self._owner.directory_changed(directory)
 

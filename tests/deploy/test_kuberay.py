@@ -1,7 +1,7 @@
 """The files of ``deploy/kuberay`` fit KubeRay's schema, and their commands work.
 
 There is no operator and no kubelet here: ``Pod`` does their part. $KUBERAY_SCHEMA is the path of KubeRay's
-``ray.io_rayclusters.yaml``.
+``ray.io_rayclusters.yaml``; the other schemas are beside it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +27,13 @@ FILES = ROOT / "deploy" / "kuberay"
 CLUSTER, BUDGET = yaml.safe_load_all((FILES / "cluster.yaml").read_text())
 HEAD = CLUSTER["spec"]["headGroupSpec"]
 *MEMBERS, WORK = CLUSTER["spec"]["workerGroupSpecs"]
+SERVICE, JOB = (yaml.safe_load((FILES / name).read_text()) for name in ("service.yaml", "job.yaml"))
 MANUAL = (FILES / "README.md").read_text()
 AWAIT_START, VISIT, AWAIT_UPDATE = re.findall(
     r"kubectl exec \S+ -c ray -- (.*?)(?: \|\| break)?$", MANUAL, re.MULTILINE
 )
 
-#: Counts under a lock for as long as its file exists.
+#: Counts under a lock for as long as its file exists. Its objects have no names, and live as long as its session.
 LOAD = f"""
 import pathlib, time, concoord_ray as concoord
 counter, lock, running = concoord.Counter.remote(), concoord.Lock.remote(), pathlib.Path("{OWN}/running")
@@ -56,16 +58,23 @@ def strict(schema: Any) -> Any:
 
 
 @pytest.mark.slow
-def test_the_cluster_fits_the_schema_of_kuberay() -> None:
+@pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
+def test_a_manifest_fits_the_schema_of_kuberay(manifest: dict[str, Any]) -> None:
     path = Path(os.environ.get("KUBERAY_SCHEMA", ""))
     if not path.is_file():
         pytest.skip("set KUBERAY_SCHEMA to the path of KubeRay's ray.io_rayclusters.yaml")
-    versions = {f"ray.io/{each['name']}": each for each in yaml.safe_load(path.read_text())["spec"]["versions"]}
-    validator = jsonschema.Draft4Validator(strict(versions[CLUSTER["apiVersion"]]["schema"]["openAPIV3Schema"]))
-    validator.validate(CLUSTER)
-    misspelled = copy.deepcopy(CLUSTER)
-    misspelled["spec"]["workerGroupSpecs"][0]["template"]["spec"]["containers"][0]["lifecycle"]["prestop"] = {}
+    schema = yaml.safe_load(path.with_name(f"ray.io_{manifest['kind'].lower()}s.yaml").read_text())
+    versions = {f"ray.io/{each['name']}": each for each in schema["spec"]["versions"]}
+    validator = jsonschema.Draft4Validator(strict(versions[manifest["apiVersion"]]["schema"]["openAPIV3Schema"]))
+    validator.validate(manifest)
+    misspelled = copy.deepcopy(manifest)
+    cluster_of(misspelled)["headGroupSpec"]["template"]["spec"]["containers"][0]["lifecycle"]["prestop"] = {}
     assert not validator.is_valid(misspelled)
+
+
+def cluster_of(manifest: dict[str, Any]) -> Any:
+    spec = manifest["spec"]
+    return spec.get("rayClusterConfig") or spec.get("rayClusterSpec") or spec
 
 
 def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
@@ -81,6 +90,7 @@ def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
 
 def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
     version, dockerfile = CLUSTER["spec"]["rayVersion"], (FILES / "Dockerfile").read_text()
+    assert cluster_of(SERVICE)["rayVersion"] == cluster_of(JOB)["rayVersion"] == version
     assert f"FROM rayproject/ray:{version}-" in dockerfile
     assert f"ray=={version}" in (ROOT / "constraints.txt").read_text()
     copied = " ".join(re.findall(r"^COPY \S+ (.+) \S+$", dockerfile, re.MULTILINE)).split()
@@ -93,6 +103,13 @@ def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
 @pytest.mark.timeout(900)
 def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
     run_isolated(start_update_and_restart, tmp_path)
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_state_passes_from_a_job_through_a_rollback_and_an_update_of_the_service(tmp_path: Path) -> None:
+    run_isolated(run_job_and_update_service, tmp_path)
 
 
 def claim_of(group: dict[str, Any]) -> str:
@@ -109,17 +126,28 @@ class Pod(Host):
         (self._container,) = group["template"]["spec"]["containers"]
         address = f"{head.address if head else '127.0.0.1'}:6379"
         variables = {each["name"]: each["value"] for each in self._container["env"]} | {"RAY_ADDRESS": address}
-        parent = Path(variables["CONCOORD_STORAGE"]).parent
-        setup = f"mount -t tmpfs none {parent}"
-        for mount in self._container.get("volumeMounts", ()):
-            paths = f"{OWN / claim_of(group)} {mount['mountPath']}"
-            setup += f"; mkdir -p {paths}; mount --bind {paths}"
-        super().__init__(next(self._numbers), variables, f"{setup}; mount -o remount,ro {parent}")
+        mounts = {mount["mountPath"]: claim_of(group) for mount in self._container.get("volumeMounts", ())}
+        if "CONCOORD_ARCHIVE" in variables:  # A shared directory stands in for the bucket.
+            mounts["/srv/bucket"], variables["CONCOORD_ARCHIVE"] = "bucket", "file:///srv/bucket"
+        variables["PYTHONPATH"] = f"{FILES}:{ROOT}"
+        setup = "mount -t tmpfs none /srv"
+        for path, name in mounts.items():
+            setup += f"; mkdir -p {OWN / name} {path}; mount --bind {OWN / name} {path}"
+        super().__init__(next(self._numbers), variables, f"{setup}; mount -o remount,ro /srv")
         options = [f"--{name}={value}" for name, value in group["rayStartParams"].items()]
         options += [f"--labels={name}={value}" for name, value in group.get("labels", {}).items()]
         options.append(f"--address={address}" if head else "--head --include-dashboard=false")
         self._hook("postStart")  # It may run before the container's command.
         self._ray = self.start_ray(" ".join(options))
+
+    def start_load(self) -> subprocess.Popen[bytes]:
+        load = self.start(shlex.join(["python", "-c", LOAD]))
+        until(lambda: self.attempt(f"test -e {OWN}/running")[0] == 0, PATIENCE_S, 0.2)
+        return load
+
+    def end_load(self, load: subprocess.Popen[bytes]) -> None:
+        self.run(f"rm {OWN}/running")
+        assert load.wait(PATIENCE_S) == 0, self.log.read_text()
 
     def await_ready(self) -> None:
         command = shlex.join(self._container["startupProbe"]["exec"]["command"])
@@ -145,8 +173,7 @@ def start_update_and_restart() -> None:
     head.run(AWAIT_START)
     assert "visits: 1" in head.run(VISIT)
 
-    load = head.start(shlex.join(["python", "-c", LOAD]))
-    until(lambda: head.attempt(f"test -e {OWN}/running")[0] == 0, PATIENCE_S, 0.2)
+    load = head.start_load()
     for index, group in enumerate(MEMBERS):
         members[index].delete()
         if index == 1:
@@ -154,8 +181,7 @@ def start_update_and_restart() -> None:
             shutil.rmtree(OWN / claim_of(group))
         members[index] = Pod(group, head)
         head.run(AWAIT_UPDATE)
-    head.run(f"rm {OWN}/running")
-    assert load.wait(PATIENCE_S) == 0, head.log.read_text()
+    head.end_load(load)
     assert "visits: 2" in head.run(VISIT)
 
     for pod in (head, *members):
@@ -167,3 +193,31 @@ def start_update_and_restart() -> None:
     members = [Pod(group, head) for group in MEMBERS]
     members[0].await_ready()
     assert "visits: 3" in workers[0].run(VISIT)
+
+
+def run_job_and_update_service() -> None:
+    os.environ.update({"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "1"})
+    job = Pod(cluster_of(JOB)["headGroupSpec"])
+    assert "visits: 1" in job.run(JOB["spec"]["entrypoint"])
+    job.delete()
+
+    def service_head() -> Pod:
+        head = Pod(cluster_of(SERVICE)["headGroupSpec"])
+        until(lambda: "Ensemble 'default' runs" in head.log.read_text(), PATIENCE_S)
+        return head
+
+    blue = service_head()
+    load = blue.start_load()
+    failed = service_head()
+    assert "visits: 2" in failed.run(VISIT)
+    failed.delete()
+    blue.end_load(load)
+
+    green = service_head()
+    worker = Pod(cluster_of(SERVICE)["workerGroupSpecs"][0], green)
+    load = worker.start_load()
+    assert "visits: 3" in blue.run(VISIT)
+    blue.delete()
+    assert "visits: 4" in worker.run(VISIT)
+    worker.end_load(load)
+    assert all("did not end in order" not in pod.log.read_text() for pod in (blue, green))

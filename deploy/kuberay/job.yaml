@@ -1,0 +1,52 @@
+# A job whose objects and locks outlive its cluster. It needs no volumes. README.md says how to use it.
+apiVersion: ray.io/v1
+kind: RayJob
+metadata:
+  generateName: visit-
+spec:
+  # The first call starts the ensemble from the archive, or joins the cluster that runs it.
+  entrypoint: python -m visits.job
+  shutdownAfterJobFinishes: true
+  rayClusterSpec:
+    rayVersion: "2.61.0"
+    authOptions: {mode: token, secretName: concoord-token}
+    enableInTreeAutoscaling: true
+    headGroupSpec:
+      # The members run on the head, since the cluster ends with that anyway.
+      labels: {concoord: member}
+      rayStartParams: {num-cpus: "0"}
+      template:
+        metadata:
+          annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}
+        spec:
+          terminationGracePeriodSeconds: 300
+          containers:
+            - name: ray
+              image: &image registry.example.com/concoord:1
+              env: &settings
+                - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/concoord"}
+                - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
+              # The bucket's variables, such as AWS_ACCESS_KEY_ID. Pods with a role for the bucket need none.
+              envFrom: &bucket
+                - secretRef: {name: concoord-bucket, optional: true}
+              resources:
+                limits: {cpu: "2", memory: 8Gi}
+              lifecycle:
+                # Ends the ensemble in order, so that the next job starts at once, with nothing to replay.
+                preStop:
+                  exec:
+                    command: [concoord, drain, --timeout, "240"]
+    workerGroupSpecs:
+      - groupName: work
+        minReplicas: 0
+        maxReplicas: 10
+        rayStartParams: {}
+        template:
+          spec:
+            containers:
+              - name: ray
+                image: *image
+                env: *settings
+                envFrom: *bucket
+                resources:
+                  limits: {cpu: "4", memory: 8Gi}

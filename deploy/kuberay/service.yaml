@@ -1,0 +1,59 @@
+# A Ray Serve application whose objects and locks outlive each update. It needs no volumes. README.md says how to use it.
+apiVersion: ray.io/v1
+kind: RayService
+metadata:
+  name: visits
+spec:
+  serveConfigV2: |
+    applications:
+      - {name: visits, import_path: "visits.service:app"}
+  rayClusterConfig:
+    rayVersion: "2.61.0"
+    authOptions: {mode: token, secretName: concoord-token}
+    enableInTreeAutoscaling: true
+    headGroupSpec:
+      # The members run on the head, since the cluster ends with that anyway.
+      labels: {concoord: member}
+      rayStartParams: {num-cpus: "0"}
+      template:
+        metadata:
+          annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}
+        spec:
+          terminationGracePeriodSeconds: 300
+          containers:
+            - name: ray
+              image: &image registry.example.com/concoord:1
+              env: &settings
+                - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/concoord"}
+                - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
+              # The bucket's variables, such as AWS_ACCESS_KEY_ID. Pods with a role for the bucket need none.
+              envFrom: &bucket
+                - secretRef: {name: concoord-bucket, optional: true}
+              resources:
+                limits: {cpu: "2", memory: 8Gi}
+              lifecycle:
+                # Starts the ensemble from the archive, or joins the cluster that runs it and gets ready to take over.
+                postStart:
+                  exec:
+                    command:
+                      - bash
+                      - -c
+                      - until concoord init --timeout 600; do sleep 5; done >> /proc/1/fd/1 2>&1 &
+                # Ends the ensemble in order, so that the next cluster takes over at once and nothing is lost.
+                preStop:
+                  exec:
+                    command: [concoord, drain, --timeout, "240"]
+    workerGroupSpecs:
+      - groupName: work
+        minReplicas: 1
+        maxReplicas: 10
+        rayStartParams: {}
+        template:
+          spec:
+            containers:
+              - name: ray
+                image: *image
+                env: *settings
+                envFrom: *bucket
+                resources:
+                  limits: {cpu: "4", memory: 8Gi}

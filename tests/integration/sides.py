@@ -1,0 +1,202 @@
+"""Ray clusters side by side. Each is a driver with a Ray of its own, which runs the functions that the test sends."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import multiprocessing
+import os
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+
+import ray
+
+import concoord_ray as concoord
+from tests.integration.waiting import until
+
+T = TypeVar("T")
+PATIENCE_S = 180.0
+#: What the functions that run in a side keep for later ones.
+kept: dict[str, Any] = {}
+
+
+class Side:
+    """One cluster. ``python`` may have another version of Ray."""
+
+    def __init__(self, python: str = sys.executable, **variables: str) -> None:
+        self._pipe, theirs = multiprocessing.Pipe()
+        with theirs:
+            self.process = subprocess.Popen(
+                [python, "-c", f"from {__name__} import serve; serve({theirs.fileno()})"],
+                cwd=Path(__file__).parents[2],
+                env=os.environ | variables,
+                pass_fds=[theirs.fileno()],
+            )
+
+    def __call__(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Run an importable function in the driver. A failure becomes an AssertionError with its traceback."""
+        self._pipe.send((function, arguments))
+        assert self._pipe.poll(PATIENCE_S), f"{function.__name__} does not return"
+        failure, result = self._pipe.recv()
+        assert not failure, failure
+        return result  # type: ignore[no-any-return]
+
+    def close(self) -> None:
+        """Let the driver end normally."""
+        self._pipe.close()
+        self.process.wait(PATIENCE_S)
+
+
+def serve(descriptor: int) -> None:
+    """Start Ray, and run functions until the pipe is closed."""
+    ray.init(address="local", num_cpus=1, include_dashboard=False, object_store_memory=80_000_000)
+    pipe = Connection(descriptor)
+    while True:
+        try:
+            function, arguments = pipe.recv()
+        except EOFError:
+            return
+        try:
+            pipe.send(("", function(*arguments)))
+        except Exception:
+            pipe.send((traceback.format_exc(), None))
+
+
+@dataclass
+class Outcome:
+    """What one caller has seen, up to its first error."""
+
+    #: The results of its increments of the counter.
+    counts: list[int] = field(default_factory=list)
+    error: str = ""
+    longest_pause_s: float = 0.0
+
+
+def named(cls: Any, name: str) -> Any:
+    return cls.options(name=name, get_if_exists=True).remote()
+
+
+def keep_counting(way: str, stop: str) -> Outcome:
+    """Increment the counter in one way, until the file ``stop`` exists or a call fails."""
+    counter, lock, tokens = named(concoord.Counter, "count"), named(concoord.Lock, "shared"), [0]
+    outcome = Outcome()
+
+    def under_lock() -> None:
+        with lock as token:
+            assert token > tokens.pop()
+            tokens.append(token)
+            outcome.counts.append(counter.increment())
+
+    steps: dict[str, Callable[[], None]] = {
+        "direct": lambda: outcome.counts.append(counter.increment()),
+        "remote": lambda: outcome.counts.append(ray.get(counter.increment.remote())),
+        "aio": lambda: outcome.counts.append(asyncio.run(counter.increment.aio())),
+        "task": under_lock,
+    }
+    try:
+        for turn in itertools.takewhile(lambda _: not Path(stop).exists(), itertools.count()):
+            began_s = time.monotonic()
+            steps[way]()
+            outcome.longest_pause_s = max(outcome.longest_pause_s, time.monotonic() - began_s)
+            if turn == 0:
+                Path(f"{stop}.{way}").touch()
+            time.sleep(0.02)
+    except concoord.ConcoordError as error:
+        outcome.error = repr(getattr(error, "cause", error))
+    return outcome
+
+
+def start_load(stop: str) -> None:
+    """Count from three threads of the driver, and under the shared lock from a task."""
+    outcomes: dict[str, Outcome] = {}
+    ways = ("direct", "remote", "aio")
+
+    def run(way: str) -> None:
+        outcomes[way] = keep_counting(way, stop)
+
+    threads = [threading.Thread(target=run, args=(way,), daemon=True) for way in ways]
+    kept["load"] = stop, threads, outcomes, ray.remote(keep_counting).remote("task", stop)
+    for thread in threads:
+        thread.start()
+    until(lambda: all(Path(f"{stop}.{way}").exists() for way in (*ways, "task")), PATIENCE_S)
+
+
+def end_load() -> dict[str, Outcome]:
+    """Stop the load, and return what each of its callers has seen."""
+    stop, threads, outcomes, task = kept.pop("load")
+    Path(stop).touch()
+    for thread in threads:
+        thread.join(PATIENCE_S)
+    assert len(outcomes) == len(threads)
+    return {**outcomes, "task": ray.get(task, timeout=PATIENCE_S)}
+
+
+def count() -> int:
+    return int(named(concoord.Counter, "count").getvalue())
+
+
+def is_owner() -> bool:
+    """Return whether this cluster's own members serve the ensemble."""
+    try:
+        status = concoord.status()
+    except concoord.ConfigurationError:  # One run is being replaced by the next.
+        return False
+    return status.is_healthy and not status.is_guest
+
+
+def hold_and_wait() -> None:
+    """Take a lock, and begin to wait in a queue in two ways."""
+    lock, queue = named(concoord.Lock, "held"), named(concoord.Queue, "awaited")
+    assert lock.acquire()
+    items: list[str] = []
+    waiting = threading.Thread(target=lambda: items.append(queue.get()), daemon=True)
+    kept["holding"] = lock, lock.inspect().holders, lock.lost.remote(), queue, queue.get.remote(), waiting, items
+    until(lambda: len(queue.inspect().waiting) == 1)
+    waiting.start()
+    until(lambda: len(queue.inspect().waiting) == 2)
+
+
+def check_holds_and_waits() -> None:
+    lock, holders, lost, queue, first, waiting, items = kept.pop("holding")
+    assert [each.token for each in lock.inspect().holders] == [each.token for each in holders]
+    queue.put("first")
+    queue.put("second")
+    waiting.join(PATIENCE_S)
+    assert (ray.get(first, timeout=PATIENCE_S), items) == ("first", ["second"])
+    lock.release()
+    assert ray.get(lost, timeout=PATIENCE_S) is False
+
+
+def take_token() -> int:
+    """Enter the lock, and stay in it."""
+    kept["fenced"] = named(concoord.Lock, "fenced")
+    return int(kept["fenced"].__enter__())
+
+
+def is_fenced() -> bool:
+    """Return whether the handle of ``take_token`` is known to be of an ensemble that is gone."""
+    try:
+        kept["fenced"].locked()
+    except concoord.ConcoordError as error:
+        return isinstance(error, concoord.NoSuchObject)
+    return False
+
+
+def is_guest() -> bool:
+    try:
+        status = concoord.status()
+    except concoord.ConfigurationError:
+        return False
+    return status.is_healthy and status.is_guest
+
+
+def resize() -> None:
+    concoord.init().resize(replicas=3)
