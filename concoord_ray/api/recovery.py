@@ -180,11 +180,11 @@ def recover(
     else:
         last = _furthest_state(old, until_s)
     config = msgspec.structs.replace((old.config if old is not None else last.saved.config) or config_of(), **given)
-    if source is None and config.archive:
-        last = _archive_if_further(name, config.archive, last, progress, is_current=old is not None)
-    known = unloaded(last.saved).generation  # This proves, before anything is stopped, that the snapshot can be read.
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
+    if source is None and config.archive:
+        last = _archive_if_further(name, config.archive, last, on_disks if old is None else old.generation, progress)
+    known = unloaded(last.saved).generation  # This proves, before anything is stopped, that the snapshot can be read.
     others = (0 if each is None else each.generation for each in (old, last.archived))
     generation = next_generation((known, on_disks, *others), time.time())
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
@@ -352,16 +352,17 @@ def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnPr
 
 
 def _archive_if_further(
-    name: str, archive: str, last: _RecoveredState, progress: OnProgress, *, is_current: bool
+    name: str, archive: str, last: _RecoveredState, generation: int, progress: OnProgress
 ) -> _RecoveredState:
     """Return the archive's state in place of ``last`` if it has more. The recovery will replace what it has.
 
-    Another ensemble in the archive has replaced the one of ``last``, unless that ``is_current`` in this cluster.
+    ``generation`` is that of ``last``. Of two different ensembles, the one with the higher generation is the later.
     """
     link = Chain(archive, name).last()
     if link is None or link.next_slot == NO_STATE:
         return last
-    is_further = link.next_slot > last.saved.next_slot if link.owner.ensemble == last.saved.ensemble else not is_current
+    is_same = link.owner.ensemble == last.saved.ensemble
+    is_further = link.next_slot > last.saved.next_slot if is_same else link.owner.generation >= generation
     return _state_in(archive, name, None, progress)._replace(file=last.file) if is_further else last
 
 

@@ -128,9 +128,15 @@ def plan_after(name: str, config: Config, last: ChainLink) -> Plan:
     """Return the plan of a run that starts with the state of the last link.
 
     Only a release lets the ensemble keep its id. Otherwise the numbers of sessions and objects that the archive lacks
-    would be given out again.
+    would be given out again. Raises ConfigurationError if the nodes' disks have an ensemble that has begun later.
     """
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
+    if on_disks > last.owner.generation:
+        raise ConfigurationError(
+            f"The ensemble {name!r} in {config.storage} has gone on without {Chain(config.archive, name)} since "
+            f"{time_text(on_disks * 10**9)}. To keep what the disks have, call concoord.recover({name!r}, storage=..., "
+            f"archive=..., force=True). To start from the archive, move {config.storage}/{name} away on every node."
+        )
     generation = next_generation((last.owner.generation, on_disks), time.time())
     ensemble = last.owner.ensemble if last.kind is LinkKind.RELEASE else uuid.uuid4().hex
     plan = Plan(name, ensemble, secrets.token_bytes(32), config, generation, replaced=replaced, after_link=last.number)

@@ -539,24 +539,24 @@ def _ask_nodes(
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
     answers, silent = _answers(asked, timeout_s)
     found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
-    finds = [(node, data) for node in sorted(found) for data in found[node] if history in ("", data.ensemble)]
+    finds = [(node, data) for node in sorted(found) for data in found[node]]
     able = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
-        usable(finds, able), {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent}
+        usable(finds, able, history), {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent}
     )
 
 
-def usable(finds: Finds, able: Collection[str]) -> Finds:
+def usable(finds: Finds, able: Collection[str], history: str = "") -> Finds:
     """Return the scan results that a restart can use. Results from ``able`` nodes, which can run members, come first.
 
     Ensembles that a recovery has replaced are left out. So are data on other nodes that equal the data on an ``able``
-    node, which happens when nodes share a disk.
+    node, which happens when nodes share a disk. If a ``history`` is given, all other data are left out too.
     """
     manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
     latest = max((manifest.generation for manifest in manifests.values()), default=0)
     past = {ensemble for ensemble, manifest in manifests.items() if manifest.generation < latest}
     past.update(ensemble for manifest in manifests.values() for ensemble in manifest.replaced)
-    finds = [(node, data) for node, data in finds if data.ensemble not in past]
+    finds = [(node, data) for node, data in finds if data.ensemble not in past and history in ("", data.ensemble)]
     first = [(node, data) for node, data in finds if node in able]
     held = [data for _, data in first]
     return first + [(node, data) for node, data in finds if node not in able and data not in held]

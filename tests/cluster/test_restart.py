@@ -63,6 +63,13 @@ def test_judge_prefers_a_recovered_ensemble_to_its_source(disk: Disk, tmp_path: 
     assert (found.plan.ensemble, found.plan.generation) == (OTHER, 1_700_000_000)
 
 
+def test_the_history_of_an_archive_is_not_usable_once_a_recovery_has_replaced_it(disk: Disk, tmp_path: Path) -> None:
+    assert usable(finds(disk), {"node"}, ENSEMBLE)
+    assert not usable(finds(disk), {"node"}, OTHER)
+    Disk(tmp_path, OTHER, generation=1_700_000_000).vote(0, FIRST)
+    assert not usable(finds(disk), {"node"}, ENSEMBLE)
+
+
 def test_judge_refuses_two_unrelated_ensembles(disk: Disk, tmp_path: Path) -> None:
     Disk(tmp_path, OTHER).vote(0, FIRST)
     with pytest.raises(ConfigurationError, match=f"{ENSEMBLE}, {OTHER}"):
