@@ -22,7 +22,6 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.admission import Applicant
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind
 from concoord_ray.cluster import ownership, records
@@ -78,6 +77,8 @@ def _other_version(link: ChainLink) -> str:
 
 def _ask_for_secret(chain: Chain, link: ChainLink, is_wanted: Callable[[], bool] = lambda: True) -> bytes | None:
     """Ask a link's owner for its secret. Return None if it does not answer soon, or is no longer the owner."""
+    from concoord_ray.archive.admission import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
+
     applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + _ANSWER_TIMEOUT_S
     owner, ask_at_s = link.owner, 0.0
     while (secret := applicant.secret()) is None and time.monotonic() < until_s and is_wanted():

@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.archive.admission import Doorkeeper
 from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import actors, environment, ownership, records
 from concoord_ray.cluster.guest import Guest, guest_run
@@ -63,6 +62,8 @@ class Liaison:
     """The loop of one run's liaison."""
 
     def __init__(self, plan: Plan) -> None:
+        from concoord_ray.archive.admission import Doorkeeper  # noqa: PLC0415  # Its ciphers would slow every start.
+
         self._plan = plan
         self._doorkeeper = Doorkeeper(ownership.chain_of(plan).bucket, plan.run_id, plan.secret)
         self._guest: Guest | None = None

@@ -44,6 +44,10 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers)}
 
 
+def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
+    assert not loaded_by("api.ensemble", "api.recovery") & {"Cryptodome", "obstore"}
+
+
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
     loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
     assert folders_of(loaded) == {"archive", "cluster", "disk", "net", "paxos", "protocol", "roles", "serving"}
