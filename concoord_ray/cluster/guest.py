@@ -24,9 +24,10 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind
-from concoord_ray.cluster import ownership, records
-from concoord_ray.cluster.members import build, destroy
+from concoord_ray.cluster import actors, ownership, records
+from concoord_ray.cluster.members import build, destroy, start_members
 from concoord_ray.cluster.records import HostRun, Plan, Run
+from concoord_ray.cluster.restart import next_generation
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
@@ -55,13 +56,13 @@ def guest_run(name: str, config: Config, last: ChainLink, until_s: float) -> Run
             f"{chain} belongs to an ensemble that runs in another cluster, with {difference}. So this cluster cannot "
             f"call it. It can take over once that one has ended: call concoord.shutdown({name!r}) there, and then "
             f"concoord.init({name!r}) here again."
-        )
+        ) from None
     secret = _ask_for_secret(chain, last, lambda: records.find_plan(name) is None)
     if secret is None and time.monotonic() > until_s:
         raise ConfigurationError(
             f"{chain} belongs to an ensemble that runs in another cluster, which has not answered this cluster's "
             f"request to join. Look at concoord.status({name!r}) there: its head node needs access to the store too."
-        )
+        ) from None
     if secret is None:
         return None
     plan = ownership.plan_after(name, config, replace(last, kind=LinkKind.RELEASE))
@@ -119,8 +120,9 @@ class Guest:
             records.mark_running(plan)
         elif last.owner.run_id == plan.run_id:  # The takeover was interrupted after its claim.
             self._take_over(plan, self._chain.read(last.number - 1))
-        elif is_released and is_same and last.owner.generation < plan.generation:
-            self._take_over(plan, last)
+        elif is_released and is_same:
+            self._outrank(last)
+            self._take_over(self._plan, last)
         elif is_released or self._has_vanished(last):
             self._replace(last)
         elif not is_same or _other_version(last) or not self._follow(last):
@@ -142,7 +144,20 @@ class Guest:
             if secret != self._plan.secret:
                 return False
             self._admitted_by = host.run_id
+        self._outrank(last)
         return True
+
+    def _outrank(self, last: ChainLink) -> None:
+        """Start the waiting members anew, with a higher generation, if a later guest has taken over first."""
+        if last.owner.generation < self._plan.generation:
+            return
+        plan = replace(self._plan, generation=next_generation((last.owner.generation,), time.time()))
+        records.set_generation(plan)
+        actors.kill(plan.reconciler_name)
+        for member in actors.members_of(plan):
+            actors.kill(plan.actor_name(*member))
+        self._plan = plan
+        start_members(plan, set(), time.monotonic() + _TAKEOVER_TIMEOUT_S)
 
     def _take_over(self, plan: Plan, last: ChainLink) -> None:
         plan = replace(plan, after_link=last.number)

@@ -122,6 +122,7 @@ class Reconciler:
         if run is None or run.phase is Phase.ENDING:
             actors.kill(plan.reconciler_name)
             return
+        self._plan = plan = run.plan  # A guest's generation may have risen.
         layout = run.layout or Layout.first(plan.config)
         if (layout != self._realized or run.phase is Phase.STARTING) and self._realize(layout) is None:
             return

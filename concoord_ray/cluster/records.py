@@ -328,6 +328,12 @@ def set_host(plan: Plan, host: HostRun) -> None:
     _update(plan, lambda run: msgspec.structs.replace(run, host=host))
 
 
+def set_generation(plan: Plan) -> None:
+    """Record the generation of ``plan`` for its run. This is only for a guest, whose members have not begun."""
+    replace = msgspec.structs.replace
+    _update(plan, lambda run: replace(run, plan=replace(run.plan, generation=plan.generation)))
+
+
 def mark_taking_over(plan: Plan, *, is_taking_over: bool) -> bool:
     """Record whether a guest is taking over. Return whether it is now, which it never is once it is being stopped."""
 
