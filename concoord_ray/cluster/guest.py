@@ -84,6 +84,8 @@ def _ask_for_secret(chain: Chain, link: ChainLink, is_wanted: Callable[[], bool]
     owner, ask_at_s = link.owner, 0.0
     while (secret := applicant.secret()) is None and time.monotonic() < until_s and is_wanted():
         if time.monotonic() >= ask_at_s:
+            if ask_at_s and not ownership.members_answer(link):
+                break
             applicant.ask()
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
         if (link := chain.after(link)).kind is LinkKind.RELEASE or link.owner != owner:
