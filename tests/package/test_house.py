@@ -9,10 +9,10 @@ import inspect
 import re
 import subprocess
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import cloudpickle
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages that must be deterministic. import-linter checks their imports.
@@ -37,12 +37,18 @@ def files() -> list[Path]:
     return [Path(name) for name in listed.splitlines() if (ROOT / name).is_file()]
 
 
-def nodes(*folders: str) -> Iterator[tuple[str, ast.AST]]:
-    """Yield every syntax node of the package's modules in these folders, with its place."""
-    for folder in folders:
-        for path in (ROOT / "concoord_ray" / folder).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-                yield f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 1)}", node
+Nodes = list[tuple[str, ast.AST]]
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Nodes:
+    """Every syntax node of the package's modules, with its place."""
+    sources = {str(path.relative_to(ROOT)): path.read_bytes() for path in (ROOT / "concoord_ray").rglob("*.py")}
+    return [
+        (f"{name}:{getattr(node, 'lineno', 1)}", node)
+        for name, source in sources.items()
+        for node in ast.walk(ast.parse(source))
+    ]
 
 
 def is_random(node: ast.AST) -> bool:
@@ -55,28 +61,28 @@ def is_random(node: ast.AST) -> bool:
     return False
 
 
-def test_the_core_uses_no_unseeded_random_numbers_id_or_hash() -> None:
-    assert [where for where, node in nodes(*CORE) if is_random(node)] == []
+def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
+    assert [where for where, node in nodes if is_random(node) and where.split("/")[1] in CORE] == []
     for breach in ("random.random()", "Random()", "hash(x)", "id(x)"):
         assert any(map(is_random, ast.walk(ast.parse(breach))))
 
 
-def test_one_module_uses_private_attributes_of_ray() -> None:
+def test_one_module_uses_private_attributes_of_ray(nodes: Nodes) -> None:
     users = {
         where.partition(":")[0]
-        for where, node in nodes("")
+        for where, node in nodes
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
     assert users == {"concoord_ray/ray_private.py"}
 
 
-def test_one_module_uses_private_names_of_cloudpickle() -> None:
+def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
     """That includes overriding a private method of its pickler, and naming a private function in a string."""
     names = (*vars(inspect.getmodule(cloudpickle.Pickler)), *vars(cloudpickle.Pickler))
     private = {name for name in names if name.startswith("_") and not name.endswith("__")} | {"globals_ref"}
     users = {
         where.partition(":")[0]
-        for where, node in nodes("")
+        for where, node in nodes
         if any(getattr(node, field, None) in private for field in ("attr", "name", "value"))
     }
     assert users == {"concoord_ray/pickling/cloudpickle_private.py"}
@@ -94,15 +100,13 @@ def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:
     assert found == []
 
 
-def test_no_two_classes_have_the_same_name() -> None:
-    names = Counter(node.name.lstrip("_") for _, node in nodes("") if isinstance(node, ast.ClassDef))
+def test_no_two_classes_have_the_same_name(nodes: Nodes) -> None:
+    names = Counter(node.name.lstrip("_") for _, node in nodes if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_no_docstring_only_points_to_another() -> None:
-    documented = (
-        (where, node) for where, node in nodes("") if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    )
+def test_no_docstring_only_points_to_another(nodes: Nodes) -> None:
+    documented = ((where, node) for where, node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
     assert [where for where, node in documented if re.fullmatch(r"See \S+", ast.get_docstring(node) or "")] == []
 
 
