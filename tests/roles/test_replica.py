@@ -18,6 +18,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.protocol.messages import NotLeader, Reply
 from concoord_ray.roles.replica import ReplicaRole
+from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
 from concoord_ray.serving.service import Service
 from tests.support.roles import ENSEMBLE, NoDiscovery, boot, host
@@ -51,6 +52,8 @@ class FakeConnection:
 
 class FakeSupervisor:
     """Stands for the supervisor, and executes nothing."""
+
+    slow_log = SlowLog(Config().slow_method_s)
 
     def execute(self, *_: object) -> None: ...
 
