@@ -14,6 +14,8 @@ log, names the newest snapshot, and is its owner's sign of life. The models are 
   still there. Otherwise a writer that was paused for long could take a deleted number for the end of the chain.
 - A7. Calls never wait for the archive. The log is kept for it up to a limit; beyond that, the chain goes on from a new
   snapshot, and has a **gap**.
+- A8. If the archive is deleted, its owner writes it again. But if another run has begun a new chain first, the owner
+  deletes the link that it has put into that chain, and is fenced.
 
 Nothing here needs Ray, unpickles anything, or stores the ensemble's secret.
 """

@@ -179,7 +179,11 @@ class Chain:
         is_written = self.bucket.create(key_of(link.number), encode_link(whole))
         if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
             return ChainEnd(link, is_whole=True)
-        return self.end()
+        end = self.end()
+        if previous is not None and end == (link, False) and self._has_begun_anew(previous):  # Rule A8.
+            self.bucket.delete([key_of(link.number)])
+            return self.end()
+        return end
 
     def claim(
         self,
@@ -235,6 +239,11 @@ class Chain:
     def _is_whole(self, link: ChainLink) -> bool:
         """Return whether the object is there with which a restore of this link begins."""
         return self.bucket.exists(key_of(1) if link.snapshot is None else link.snapshot.key)
+
+    def _has_begun_anew(self, known: ChainLink) -> bool:
+        """Return whether the chain of a link was deleted, and another run has begun a new one in its place."""
+        first = None if self.bucket.exists(key_of(known.number)) else self.find(1)
+        return first is not None and first.owner.run_id != known.owner.run_id and first.wall_ns > known.wall_ns
 
     def _snapshot(self, snapshot: SnapshotRef | None) -> bytes:
         if snapshot is None:

@@ -21,6 +21,8 @@ from concoord_ray.protocol.segments import Segment
 #: The time between links while the log grows, and before a request that has failed is repeated.
 _INTERVAL_S = 1.0
 _UPLOAD_RETRY_S = 3.0
+#: The waits after uploads that fail in a row, as multiples of that. Each attempt costs the leader a whole snapshot.
+_UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
 #: The growth of the log makes a snapshot due no sooner than this after the last.
 _SNAPSHOT_INTERVAL_S = 10.0
 #: A link has about this much of the log at most. If more is waiting, the next link follows at once.
@@ -60,7 +62,8 @@ class ChainWriter:
         self._has_failed = False
         #: Whether the last link was too small for all that was waiting.
         self._has_more = False
-        self._written_at_s = self._snapshot_not_before_s = -math.inf
+        self._written_at_s = self._upload_failed_at_s = -math.inf
+        self._failed_uploads = 0
         #: The next snapshot, until a link names it.
         self._coming: SnapshotRef | None = None
         self._stage = _Stage.NONE
@@ -179,7 +182,7 @@ class ChainWriter:
         last, applied_slot = self.last, replica.truncation.applied_slot
         if last is None or self.is_over or self._has_failed or self._stage is not _Stage.NONE:
             return
-        if now_s < self._snapshot_not_before_s or applied_slot < max(last.next_slot, replica.learner.first_slot, 1):
+        if now_s < self._retry_at_s(replica) or applied_slot < max(last.next_slot, replica.learner.first_slot, 1):
             return
         old, is_due = last.snapshot, True
         if replica.is_ending:
@@ -209,9 +212,15 @@ class ChainWriter:
     def uploaded(self, now_s: float, *, has_failed: bool) -> None:
         """Record the end of an upload. If it has succeeded, a link may name the snapshot (Rule A5)."""
         self._stage = _Stage.UPLOADED
+        self._failed_uploads = self._failed_uploads + 1 if has_failed else 0
         if has_failed:
-            self._coming, self._stage, self._snapshot_not_before_s = None, _Stage.NONE, now_s + _UPLOAD_RETRY_S
+            self._coming, self._stage, self._upload_failed_at_s = None, _Stage.NONE, now_s
         self._drop_if_superseded()
+
+    def _retry_at_s(self, replica: Replica) -> float:
+        """Return when a snapshot may follow the last failed upload. A run that is ending does not back off."""
+        failures = 1 if replica.is_ending else max(1, self._failed_uploads)
+        return self._upload_failed_at_s + _UPLOAD_RETRY_S * _UPLOAD_BACKOFF[:failures][-1]
 
     def _uploaded(self, replica: Replica) -> SnapshotRef | None:
         coming = self._coming if self._stage is _Stage.UPLOADED else None

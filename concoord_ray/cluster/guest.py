@@ -32,6 +32,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.saved import SavedState
 
 logger = logging.getLogger(__name__)
 
@@ -179,12 +180,25 @@ class Guest:
         """Start a new run in the guest's place, because the sessions of the guest's clients cannot go on."""
         saved = self._chain.state(last)  # While this fails, the guest stays, and tries again.
         following = ownership.plan_after(self._plan.name, self._plan.config, last)
+        following = replace(following, replaced_guest=self._plan.run_id)
         destroy(self._plan, following)
-        try:
-            state = build(following, time.monotonic() + _TAKEOVER_TIMEOUT_S, saved)
-        except Exception:
-            if records.give_up(following):
-                destroy(following)
-            raise
-        if state is not None:
-            ownership.tell_of_start(following, last, state)
+        build_replacement(following, saved)
+
+
+def build_replacement(plan: Plan, saved: SavedState | None = None) -> None:
+    """Start the run that has replaced a guest, or give it up. Safe to repeat after an interruption.
+
+    ``saved`` is the archive's state, if that has been downloaded already.
+    """
+    chain = ownership.chain_of(plan)
+    try:
+        last = chain.read(plan.after_link)
+        if saved is None and records.find_view(plan) is None:
+            saved = chain.state(last)
+        state = build(plan, time.monotonic() + _TAKEOVER_TIMEOUT_S, saved)
+    except Exception:
+        if records.give_up(plan):
+            destroy(plan)
+        raise
+    if state is not None:
+        ownership.tell_of_start(plan, last, state)

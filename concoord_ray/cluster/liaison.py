@@ -19,7 +19,7 @@ import ray
 
 from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import actors, environment, ownership, records
-from concoord_ray.cluster.guest import Guest, guest_run
+from concoord_ray.cluster.guest import Guest, build_replacement, guest_run
 from concoord_ray.cluster.members import await_members, destroy, is_cluster_ending, stop
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.records import Phase, Plan, Run
@@ -90,13 +90,13 @@ class Liaison:
     def _round(self) -> bool:
         """Do what is due, and return whether there may be more to do."""
         plan, run = self._plan, records.find_run(self._plan)
-        if is_cluster_ending(plan.config) and not (run is not None and run.is_taking_over):
-            if run is not None:
-                logger.info("%r ends in order, because its cluster is being drained", plan.name)
-                stop(plan, time.monotonic() + _TIMEOUT_S)
-            return False
         if run is None:
+            self._finish_replacement()
             return self._owes_run and not self._start_next()
+        if is_cluster_ending(plan.config) and not run.is_taking_over:
+            logger.info("%r ends in order, because its cluster is being drained", plan.name)
+            stop(plan, time.monotonic() + _TIMEOUT_S)
+            return False
         if run.phase is Phase.STARTING and run.host is not None:
             self._guest = self._guest or Guest(run.plan, run.host)
             self._owes_run = True  # Whoever else stops this run kills this actor first.
@@ -108,25 +108,40 @@ class Liaison:
 
     def _serve_owner(self, run: Run) -> None:
         plan, report = self._plan, ownership.find_report(self._plan)
-        # A process that is stopping the run gets one interval to finish that itself.
-        was_over, self._was_over = self._was_over, report is not None and report.is_over
+        # A process that is stopping the run gets one interval to finish that itself. A guest here is being stopped.
+        was_over, self._was_over = self._was_over, run.is_guest or (report is not None and report.is_over)
         if was_over and self._was_over:
             self._owes_run = run.phase is Phase.RUNNING
             destroy(plan)
         elif run.phase is Phase.RUNNING and self._doorkeeper.answer():
             logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
+    def _finish_replacement(self) -> None:
+        """Start the run that has replaced this guest, if the liaison was restarted in the middle of that."""
+        run = records.find_record(self._plan.name).run
+        if run is not None and run.plan.replaced_guest == self._plan.run_id:
+            self._owes_run = True
+            if run.phase is Phase.STARTING:
+                build_replacement(run.plan)
+
     def _start_next(self) -> bool:
-        """Make this cluster a guest of the archive's new owner, unless it has a run. Return whether it has one now."""
+        """Make this cluster a guest of the archive's new owner, unless it has a run. Return False to try again."""
         plan, until_s = self._plan, time.monotonic() + _TIMEOUT_S
         held = records.find_record(plan.name)
         if held.plan is not None:
-            start_liaison(held.plan)
+            if held.plan.config.archive:
+                start_liaison(held.plan)
+            return True
+        if is_cluster_ending(plan.config):
             return True
         last = ownership.chain_of(plan).end().link
         if last.kind is LinkKind.RELEASE or not ownership.members_answer(last):
             return True  # There is nobody to join. The next ``init`` starts from the archive.
-        run = guest_run(plan.name, plan.config, last, until_s)
+        try:
+            run = guest_run(plan.name, plan.config, last, until_s)
+        except ConfigurationError as error:  # Another attempt would end in the same way.
+            logger.warning("%s", error)
+            return True
         if run is None or not records.propose(run, held):
             return False
         start_guest(run.plan, until_s)

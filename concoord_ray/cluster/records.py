@@ -81,6 +81,8 @@ class Plan(msgspec.Struct, frozen=True):
     after_link: int = 0
     #: Whether the claim may also follow later links of the same owner, because this run replaces the state.
     is_recovery: bool = False
+    #: The ``run_id`` of the guest that this run replaces. That guest's liaison starts it.
+    replaced_guest: str = ""
 
     @classmethod
     def of(cls, boot: Boot) -> Plan:

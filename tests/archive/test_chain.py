@@ -104,6 +104,18 @@ def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) 
     assert not chain.claim(RUN, None)
 
 
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_a_deleted_archive_belongs_to_the_run_that_writes_first(chain: Chain, is_claimed: bool) -> None:
+    last = chain.end().link
+    chain.bucket.delete([*map(key_of, range(1, 31)), *chain.snapshot_keys()])
+    if is_claimed:
+        assert chain.claim(OTHER, None)
+    end = chain.append(replace(last, number=31), last)
+    assert end.link.owner == chain.end().link.owner == (OTHER if is_claimed else RUN)
+    assert is_claimed or not chain.claim(OTHER, None)
+    assert is_claimed or chain.append(replace(last, number=32), end.link).link.number == 32
+
+
 def test_a_claim_fails_if_the_owner_has_written_since_and_is_safe_to_repeat(chain: Chain) -> None:
     assert not chain.claim(OTHER, chain.read(29), (), snapshot_at(28, "f"))
     for _ in range(2):

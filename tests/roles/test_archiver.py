@@ -129,6 +129,24 @@ def test_attempts_in_an_outage_carry_little_of_the_log(archived: Archived) -> No
     archived.flush()
 
 
+def test_uploads_that_keep_failing_are_tried_less_and_less_often(archived: Archived) -> None:
+    archived.await_report(lambda report: report.snapshot_slot > 0)
+    tried_at_s: queue.SimpleQueue[float] = queue.SimpleQueue()
+
+    def note_and_refuse(*_: object) -> None:
+        tried_at_s.put(time.monotonic())
+        refuse()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Chain, "upload", note_and_refuse)
+        shutil.rmtree(archived.directory / archived.ensemble.name / "snapshots")
+        archived.add(3)
+        *_, seventh_s, eighth_s = (tried_at_s.get(timeout=PATIENCE_S) for _ in range(8))
+    assert eighth_s - seventh_s >= 20 * writer._UPLOAD_RETRY_S
+    archived.flush()
+    assert archived.count() == 3
+
+
 def test_a_late_upload_of_the_same_slot_replaces_no_snapshot(archived: Archived) -> None:
     archived.await_report(lambda report: report.snapshot_slot > 0)
     archived.flush()
