@@ -467,6 +467,7 @@ _TIMES = (
     (writer, "_INTERVAL_S", 0.15),
     (writer, "_SNAPSHOT_INTERVAL_S", 0.2),
     (writer, "_UPLOAD_RETRY_S", 0.3),
+    (writer, "_UPLOAD_BACKOFF", (1,)),
     (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
