@@ -155,12 +155,16 @@ class Guest:
         if last.owner.generation < self._plan.generation:
             return
         plan = replace(self._plan, generation=next_generation((last.owner.generation,), time.time()))
+        self._stop_members()  # First, so that an interruption leaves no member of a lower generation than the record's.
         records.set_generation(plan)
-        actors.kill(plan.reconciler_name)
-        for member in actors.members_of(plan):
-            actors.kill(plan.actor_name(*member))
+        self._stop_members()  # An ``init`` may have started them again meanwhile.
         self._plan = plan
         start_members(plan, set(), time.monotonic() + _TAKEOVER_TIMEOUT_S)
+
+    def _stop_members(self) -> None:
+        actors.kill(self._plan.reconciler_name)
+        for member in actors.members_of(self._plan):
+            actors.kill(self._plan.actor_name(*member))
 
     def _take_over(self, plan: Plan, last: ChainLink) -> None:
         plan = replace(plan, after_link=last.number)
