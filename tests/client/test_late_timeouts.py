@@ -36,7 +36,7 @@ class Caller(Process):
     def call_later(self, delay_s: float, step: Callable[[Any], None], function: Callable[[], None]) -> Any:
         timer = (self.now_s + delay_s, lambda: step(function))
         self._timers.append(timer)
-        return SimpleNamespace(cancel=lambda: timer in self._timers and self._timers.remove(timer))
+        return SimpleNamespace(cancel=lambda: self._timers.remove(timer) if timer in self._timers else None)
 
     def tries(self) -> PendingCall:
         """Start a call like ``acquire(blocking=False)``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -64,7 +65,13 @@ def test_a_liaison_that_dies_while_it_replaces_the_host_goes_on_after_its_restar
     cluster: Cluster, guest: Plan, with_liaisons: list[str], monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     claim = Chain.claim
-    monkeypatch.setattr(Chain, "claim", lambda *a, **k: (claim(*a, **k), cluster.reach("claimed"))[0])
+
+    def claim_and_tell(*args: Any, **kwargs: Any) -> bool:
+        is_owner = claim(*args, **kwargs)
+        cluster.reach("claimed")
+        return is_owner
+
+    monkeypatch.setattr(Chain, "claim", claim_and_tell)
     cluster.at(point, die)
     with pytest.raises(Death):
         work(Liaison(guest))
