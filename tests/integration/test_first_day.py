@@ -70,7 +70,7 @@ def test_namespaces_separate_names(concoord_ensemble: concoord.Ensemble) -> None
 
 def test_a_detached_object_outlives_its_creator(concoord_ensemble: concoord.Ensemble, drivers: Drivers) -> None:
     drivers.run("concoord.Counter.options(lifetime='detached').remote(), concoord.Counter.remote()")
-    until(lambda: concoord.ps().n_sessions == 1)
+    until(lambda: concoord.ps().n_objects < 2)
     assert concoord.ps().n_objects == 1
 
 
