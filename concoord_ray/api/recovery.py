@@ -72,6 +72,8 @@ _FAULTY_ANSWERS_S = 10.0
 _FILE_NAME = "state"
 #: An archive that reports no lag may still lack this much, given that clocks differ a little.
 _ARCHIVE_LAG_S = 5.0
+#: How long a recovery waits for the archive to have the last calls of the ensemble that it replaces.
+_LAST_FLUSH_S = 20.0
 
 
 class _RecoveredState(NamedTuple):
@@ -268,6 +270,11 @@ def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Re
 
 def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
     """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from saved state."""
+    if old is not None and old.config.archive and _is_healthy(gather_status(old)):
+        try:  # A later recovery may have to undo this one.
+            flush(old.name, timeout_s=_LAST_FLUSH_S)
+        except ConcoordError as error:
+            logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
     detach(plan.name)
     if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), plan)
