@@ -40,6 +40,7 @@ class Side:
                 env=os.environ | variables,
                 pass_fds=[theirs.fileno()],
             )
+        self(os.getpid)  # Wait for its Ray: two that start at once may time out on a busy machine.
 
     def __call__(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run an importable function in the driver. A failure becomes an AssertionError with its traceback."""
