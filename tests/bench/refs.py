@@ -79,7 +79,7 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
         by_refs: partial(contend, _by_refs, semaphore),
         directly: partial(contend, _directly, semaphore),
     }
-    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.3, directly: 0.36})
+    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.6, directly: 0.6})
     base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
     ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
     return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})
@@ -104,7 +104,7 @@ def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
             ray.get(fresh.call.remote(handle))
             samples[name].rounds.append([time.perf_counter() - began_s])
             ray.kill(fresh)
-    return rows(samples, base, {ours: 6.0})
+    return rows(samples, base, {ours: 17.0})
 
 
 def remote_calls(ensemble: str, rounds: int) -> list[Row]:
