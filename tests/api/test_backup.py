@@ -10,7 +10,7 @@ import pytest
 import ray
 
 from concoord_ray.api import recovery
-from concoord_ray.cluster import actors
+from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
 from concoord_ray.machine.state_machine import StateMachine
@@ -32,6 +32,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     client = SimpleNamespace(call=lambda *_, **__: [])
     attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
     monkeypatch.setattr(recovery, "attachment_to", lambda _: attachment)
+    monkeypatch.setattr(records, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
     return caught
 
