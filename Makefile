@@ -47,7 +47,7 @@ test-all: $(DEV)
 # In an environment of their own: with Ray's libraries installed, every node of the other tests would start more slowly.
 examples:
 	$(PYTHON) -m venv $(VENV)/examples
-	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[examples]' pytest-timeout
+	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[archive,examples]' pytest-timeout
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
 docs: $(DEV)
