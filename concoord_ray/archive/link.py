@@ -24,7 +24,7 @@ NO_STATE = -1
 
 
 class LinkKind(str, enum.Enum):
-    """What a link does to the ownership of the archive."""
+    """The kind of a link, which says whether it begins, continues or ends the ownership of the archive."""
 
     #: The first link of a run.
     CLAIM = "claim"

@@ -238,7 +238,7 @@ class DurableStorage:
 
     @property
     def manifest(self) -> Manifest | None:
-        """What a restart from disk needs to find the ensemble; None until it is written."""
+        """The record by which a restart from disk finds the ensemble; None until it is written."""
         return self._account.manifest
 
     @property

@@ -1,4 +1,4 @@
-"""What a ``WorkQueue`` gives to its callers: deliveries and dead letters."""
+"""Deliveries and dead letters: the records that a ``WorkQueue`` gives to its callers."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def serve(descriptor: int) -> None:
 
 @dataclass
 class Outcome:
-    """What one caller has seen, up to its first error."""
+    """The results of one caller's calls, up to its first error."""
 
     #: The results of its increments of the counter.
     counts: list[int] = field(default_factory=list)

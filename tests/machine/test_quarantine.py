@@ -1,4 +1,4 @@
-"""What a verdict costs, and how a quarantine ends. The verdicts are made up here, so no code has to crash."""
+"""The reach of a verdict, and the end of a quarantine. The verdicts are made up here, so no code has to crash."""
 
 from __future__ import annotations
 

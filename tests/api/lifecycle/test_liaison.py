@@ -1,4 +1,4 @@
-"""What a guest's liaison does when its host has vanished, also if it is interrupted. The archive is a directory."""
+"""A guest's liaison replaces a vanished host, also if it is interrupted. The archive is a directory."""
 
 from __future__ import annotations
 
