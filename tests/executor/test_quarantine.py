@@ -459,6 +459,40 @@ def test_the_fixed_class_gets_the_calls_that_only_a_lost_leader_has_survived() -
         assert call(here, picky, "add") == 2002
 
 
+class Leaking(Buggy):
+    def spoil(self) -> None:
+        self.cursor = (row for row in range(2))
+
+
+class Sealed(Leaking):
+    def spoil(self) -> None: ...
+
+
+@SLOW
+@pytest.mark.parametrize("loses_leader", [False, True])
+def test_an_object_is_resumed_whose_unpicklable_value_only_the_leader_still_has(loses_leader: bool) -> None:
+    with members(replicas=3, truncate_slots=1, election_timeout_s=3.0) as here, others_unharmed(here):
+        leaking, index = here.create(Leaking).object_id, leader_of(here)
+        assert call(here, leaking, "add") == 1
+        call(here, leaking, "spoil")
+        spoilt_below = max(here.applied_slots())
+        until(lambda: any(each.dropped_below >= spoilt_below for each in here.directory().members))
+        for follower in {0, 1, 2} - {index}:
+            here.stop(Role.REPLICA, follower)
+            here.start(Role.REPLICA, follower)
+            until(lambda: quarantined(here) == [{leaking}] * 3)
+        here.client.call(Resume(leaking))
+        assert call(here, leaking, "add") == 2
+        until(lambda: sum(bool(each.stopped) for each in here.directory().members) == 2)
+        if loses_leader:
+            here.stop(Role.REPLICA, index)
+        until(lambda: all(quarantined(here)) and not any(each.stopped for each in here.directory().members))
+        with pytest.raises(Quarantined, match=r"self\.cursor \(generator\)"):
+            call(here, leaking, "add")
+        here.client.call(upgrading(leaking, Sealed))
+        assert call(here, leaking, "add") == 3
+
+
 @SLOW
 def test_an_upgrade_that_only_a_lost_leader_has_survived_is_not_confirmed() -> None:
     with members(replicas=3, election_timeout_s=5.0) as here:

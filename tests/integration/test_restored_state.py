@@ -12,6 +12,9 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
+from concoord_ray.cluster import actors
+from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.protocol.commands import NextSlot
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, await_restart, kill, kill_with_data, leader
 from tests.integration.waiting import until
@@ -167,18 +170,27 @@ class MendedState(TurnsState):
 Turns = concoord.replicated(TurnsState)
 
 
+def truncated_below(name: str) -> int:
+    """Return the slot below which the leader has truncated the log, as far as the acceptors know."""
+    plan = attachment_to(name).plan
+    reports = actors.describe(plan, actors.members_of(plan)).reports
+    return max((report.dropped_below for report in reports.values()), default=0)
+
+
 def test_an_object_that_cannot_be_pickled_is_quarantined_and_the_others_are_saved(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:
     name = "spoilt"
-    own_ensemble(name, truncate_slots=20)
+    own_ensemble(name, truncate_slots=1)
     turns = Turns.options(name="turns", ensemble=name).remote()
     large = concoord.Map.options(name="large", ensemble=name).remote({"a": bytes(2 << 20)})
     assert [turns.give() for _ in range(100)][-1] == 100
     turns.spoil()
+    spoilt_below = attachment_to(name).client.call(NextSlot(), readonly=True)
     concoord.backup(tmp_path / "backup", name)
     (found,) = until(lambda: concoord.status(name).quarantined)
     assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in found.cause
+    until(lambda: truncated_below(name) >= spoilt_below)  # Otherwise a new replica could execute ``spoil`` again.
     for index in range(3):  # Until no replica is left that had the generator.
         lost = await_full_strength(name).replicas[index]
         kill_with_data(lost)
