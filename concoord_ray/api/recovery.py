@@ -70,6 +70,9 @@ logger = logging.getLogger(__name__)
 #: Timeout for fetching the state of a replica that has left the view because of a fault.
 _FAULTY_ANSWERS_S = 10.0
 _FILE_NAME = "state"
+#: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
+_PATIENCE_ELECTIONS = 3
+_LOOK_AGAIN_S = 0.1
 #: An archive that reports no lag may still lack this much, given that clocks differ a little.
 _ARCHIVE_LAG_S = 5.0
 #: How long a recovery waits for the archive to have the last calls of the ensemble that it replaces.
@@ -175,10 +178,13 @@ def recover(
     old = records.find_plan(name)
     if source is None and at is not None:
         source = _own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
+    is_healthy = old is not None and _is_healthy(old)
     if source is not None:
-        last = _earlier_state(name, old, source, wall_ns, progress, force=force)
+        last = _earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
     elif old is None:
         last = _state_on_disks(name, given.get("storage", ""), force=force)
+    elif is_healthy:
+        raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
     else:
         last = _furthest_state(old, until_s)
     config = msgspec.structs.replace((old.config if old is not None else last.saved.config) or config_of(), **given)
@@ -195,6 +201,8 @@ def recover(
     if config.archive:
         watch_exit()
         plan = ownership.for_recovery(plan, old, until_s)
+    if old is not None and is_healthy and old.config.archive:
+        _archive_last_calls(name)
     with _naming_rescue_file(plan):
         state = _take_over(plan, old, last.saved, until_s, progress)
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
@@ -268,13 +276,16 @@ def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Re
     return command
 
 
+def _archive_last_calls(name: str) -> None:
+    """Try to flush the ensemble that a recovery replaces, so that a later recovery can undo this one."""
+    try:
+        flush(name, timeout_s=_LAST_FLUSH_S)
+    except ConcoordError as error:
+        logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
+
+
 def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
     """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from saved state."""
-    if old is not None and old.config.archive and _is_healthy(gather_status(old)):
-        try:  # A later recovery may have to undo this one.
-            flush(old.name, timeout_s=_LAST_FLUSH_S)
-        except ConcoordError as error:
-            logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
     detach(plan.name)
     if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), plan)
@@ -339,17 +350,17 @@ def _own_archive(name: str, archive: str) -> str:
 
 
 def _earlier_state(
-    name: str, old: Plan | None, source: str | Path, wall_ns: int | None, progress: OnProgress, *, force: bool
+    name: str, healthy: Plan | None, source: str | Path, wall_ns: int | None, progress: OnProgress, *, force: bool
 ) -> _RecoveredState:
-    """Return the state in a source. Raises ConfigurationError if the ensemble is healthy, unless ``force`` is set."""
+    """Return the state in a source. Raises ConfigurationError if it would replace a ``healthy`` run, unless forced."""
     checked_source(source)
-    if old is not None and _is_healthy(gather_status(old)):
+    if healthy is not None:
         if not force:
             raise ConfigurationError(
                 f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
                 f"the state to recover would be lost. If that is what you want, add force=True, or --force."
             )
-        _flush_if_recent(old, source, wall_ns)
+        _flush_if_recent(healthy, source, wall_ns)
     return _state_in(source, name, wall_ns, progress)
 
 
@@ -381,8 +392,19 @@ def _flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> Non
             flush(plan.name)
 
 
-def _is_healthy(found: EnsembleStatus) -> bool:
-    return found.is_healthy and not records.find_record(found.name).is_ending  # Otherwise it is being stopped.
+def _is_healthy(plan: Plan) -> bool:
+    """Return whether a run has a majority and a leader, or gets them soon. A run that is being stopped is not healthy.
+
+    One look is not enough: during an election, or if a member answers late, a sound ensemble looks like a lost one.
+    """
+    if records.find_record(plan.name).is_ending:
+        return False
+    until_s = time.monotonic() + _PATIENCE_ELECTIONS * plan.config.election_timeout_s
+    while not gather_status(plan).is_healthy:
+        if time.monotonic() >= until_s:
+            return False
+        time.sleep(_LOOK_AGAIN_S)
+    return True
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:
@@ -414,8 +436,6 @@ def _state_on_disks(name: str, storage: str, *, force: bool) -> _RecoveredState:
 def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
     """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's file."""
     found = gather_status(old)
-    if _is_healthy(found):
-        raise ConfigurationError(f"The ensemble {old.name!r} has a majority and a leader: there is nothing to recover.")
     states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
     if old.config.storage and (on_disk := find_saved(old.config.storage, old.name, old)) is not None:
         states.append(_RecoveredState(on_disk.saved, on_disk.origin))

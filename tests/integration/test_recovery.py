@@ -10,6 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.cluster.attachment import attachment_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, await_full_strength, kill, kill_with_data
@@ -51,7 +52,7 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
 
 
 def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: MakeEnsemble) -> None:
-    old = own_ensemble("told", quorum_timeout_s=60.0)
+    old = own_ensemble("told", quorum_timeout_s=60.0, session_ttl_s=60.0)
     counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
     semaphore = concoord.Semaphore.options(ensemble=old.name).remote(0)
     lock = concoord.Lock.options(ensemble=old.name).remote()
@@ -60,7 +61,7 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     until(lambda: len(semaphore.inspect().waiting) == len(parked) and lock.inspect().awaiting_loss)
     for acceptor in await_all_alive(old.name).acceptors[:2]:
         kill_with_data(acceptor)
-    until(lambda: concoord.status(old.name).leader is None)
+    until(lambda: attachment_to(old.name).client.tracker.requests.leader is None)
     unsent = [counter.increment.remote() for _ in range(10)]
     read = counter.getvalue.remote()
     assert ray.wait([*parked, lost, *unsent, read], timeout=2.0)[0] == []
@@ -111,7 +112,7 @@ def test_recover_from_a_backup_logs_how_many_slots_are_lost(
         concoord.recover(old.name, source=tmp_path / "nothing")
     with pytest.raises(concoord.ConfigurationError, match=r"is healthy.*force=True"):
         concoord.recover(old.name, source=tmp_path / "backup")
-    assert old.status().is_healthy
+    until(lambda: old.status().is_healthy)
     with caplog.at_level(logging.WARNING):
         new = concoord.recover(old.name, source=tmp_path / "backup", force=True)
     (found,) = re.findall(r"(\d+) slots further, at slot (\d+)", caplog.text)

@@ -153,6 +153,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(actors, "group_names", lambda _: [])
+    monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda _: None)

@@ -148,6 +148,19 @@ def test_an_interrupted_recovery_of_a_healthy_ensemble_can_be_repeated(
         recovery.recover("here")
 
 
+@pytest.mark.parametrize("has_source", [False, True])
+def test_an_ensemble_that_is_only_electing_a_leader_is_not_replaced(
+    lost: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_source: bool
+) -> None:
+    write_file(tmp_path / "backup", state(OLD, 300), ensemble=OLD, slot=300)
+    looks = iter([False, False, True])
+    monkeypatch.setattr(EnsembleStatus, "is_healthy", property(lambda _: next(looks)))
+    monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 10)
+    with pytest.raises(ConfigurationError, match="has a majority and a leader"):
+        recovery.recover("here", source=tmp_path / "backup" if has_source else None)
+    assert holder().ensemble == OLD
+
+
 def test_an_interrupted_recovery_after_a_shutdown_can_be_repeated(
     lost: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
