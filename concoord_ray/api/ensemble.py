@@ -88,25 +88,26 @@ class Ensemble:
     """A running ensemble. It outlives this process, as long as Ray runs."""
 
     def __init__(self, plan: Plan) -> None:
-        self._plan = plan
+        # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
+        self._name, self._id, self._config = plan.name, plan.ensemble, plan.config
 
     def __repr__(self) -> str:
-        return f"<concoord ensemble {self.name!r} {self._plan.ensemble}>"
+        return f"<concoord ensemble {self.name!r} {self.id}>"
 
     @property
     def name(self) -> str:
         """The ensemble's name."""
-        return self._plan.name
+        return self._name
 
     @property
     def id(self) -> str:
         """The ensemble's id, which is never reused, not even by an ensemble of the same name."""
-        return self._plan.ensemble
+        return self._id
 
     @property
     def config(self) -> Config:
         """The ensemble's settings."""
-        return self._plan.config
+        return self._config
 
     def status(self) -> EnsembleStatus:
         """Return the state of the ensemble and its members, as ``concoord.status`` does."""
@@ -126,7 +127,7 @@ class Ensemble:
         several resizes run at once, the last one decides the size, and all of them wait for that size. Safe to repeat.
         """
         check_has_members("resize()")
-        return resize(self._plan, replicas, acceptors, timeout_s)
+        return resize(self.name, self.id, replicas, acceptors, timeout_s)
 
     def shutdown(self) -> None:
         """Stop the ensemble, as ``concoord.shutdown`` does."""

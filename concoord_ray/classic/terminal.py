@@ -58,7 +58,6 @@ from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
 from concoord_ray.cluster.connecting import connect, find_cluster
 from concoord_ray.cluster.members import gather_status, resize
-from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config
@@ -637,7 +636,8 @@ class Terminal:
     def _resize(self, count: int, until_s: float) -> None:
         replicas, acceptors = (count, None) if self.role is Role.REPLICA else (None, count)
         here = ray.get_runtime_context().get_node_id()
-        resize(self.plan, replicas, acceptors, max(1.0, until_s - time.monotonic()), node=here)
+        timeout_s = max(1.0, until_s - time.monotonic())
+        resize(self.plan.name, self.plan.ensemble, replicas, acceptors, timeout_s, node=here)
 
 
 @contextlib.contextmanager
@@ -676,10 +676,7 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
 
 
 def connect_or_start(address: str) -> None:
-    """Connect to Ray. If no address is given and this user has no cluster here, start one that outlives the command.
-
-    Another user's cluster is joined only by its address, since that user could run code in this process.
-    """
+    """Connect to Ray. If no address is given and this user has no cluster here, start one that outlives the command."""
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
         with (_ray_directory() / "starting.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
@@ -695,9 +692,10 @@ def connect_or_start(address: str) -> None:
 
 def _has_own_cluster() -> bool:
     try:
-        return find_cluster("auto") in own_clusters()
+        find_cluster("auto")
     except ConfigurationError:
         return False
+    return True
 
 
 def start_ray() -> str:

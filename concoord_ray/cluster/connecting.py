@@ -59,7 +59,8 @@ def _muted_stderr() -> Iterator[None]:
 def find_cluster(address: str) -> str:
     """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
 
-    ``ray.init`` alone would try such an address for many minutes. "auto" prefers a cluster of this user.
+    ``ray.init`` alone would try such an address for many minutes. "auto" finds only a cluster in which this user has
+    a node on this machine, because whoever runs a cluster can run code in its drivers.
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
     if "://" in named:
@@ -79,6 +80,11 @@ def find_cluster(address: str) -> str:
     if own and found not in own:
         found = own[-1]
     _check_that_somebody_listens(found)
+    if not named and not own:
+        raise ConfigurationError(
+            f"The Ray cluster at {found} has no node of yours on this machine, and whoever runs it could run code as "
+            f"you. If you trust it, name it: --address {found}"
+        )
     return found
 
 

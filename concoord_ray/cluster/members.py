@@ -384,20 +384,20 @@ def await_archive(client: Client, timeout_s: float) -> None:
 
 
 def resize(
-    plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
+    name: str, ensemble: str, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """Carry out ``Ensemble.resize``. New members are placed on ``node``, if that has room for them."""
+    """Carry out ``Ensemble.resize`` for the ensemble with this name and id. New members go to ``node`` if they fit."""
     until_s = time.monotonic() + timeout_s
     for number in (replicas, acceptors):
         if number is not None and (type(number) is not int or not 1 <= number <= MAX_MEMBERS):
             raise ConfigurationError(
                 f"resize to {number!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
             )
-    records.check_is_owner(plan.name, "resize()")
-    attachment = attachment_to(plan.name, plan.ensemble)
-    if attachment.plan.ensemble != plan.ensemble:
-        raise _shut_down(plan)
+    records.check_is_owner(name, "resize()")
+    attachment = attachment_to(name, ensemble)
     plan = attachment.plan  # The ensemble may have been restarted: resize its current run.
+    if plan.ensemble != ensemble:
+        raise _shut_down(plan)
     size = _layout_to_resize(plan).size
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)

@@ -84,6 +84,9 @@ class Plan(msgspec.Struct, frozen=True):
     #: The ``run_id`` of the guest that this run replaces. That guest's liaison starts it.
     replaced_guest: str = ""
 
+    def __repr__(self) -> str:
+        return f"<plan of run {self.run_id} of {self.name!r} ({self.ensemble})>"  # Without the secret.
+
     @classmethod
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""

@@ -638,6 +638,9 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
     python: int
 
+    def __repr__(self) -> str:
+        return f"<manifest of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.
+
 
 class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
     """A row that summarizes the database. Every commit rewrites it.
@@ -753,7 +756,7 @@ _decode_identity = msgspec.msgpack.Decoder(DataIdentity).decode
 
 
 class WatermarkRecord(NamedTuple):
-    """The content of a watermark file."""
+    """The content of a ``Watermark`` file: the number of the database's last commit, and the member's identity."""
 
     commit: int
     identity: DataIdentity

@@ -147,13 +147,15 @@ def test_wrong_tls_settings_are_reported_before_ray_tries_them(
             connecting.connect(str(server.address))
 
 
-def test_a_terminal_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     own: dict[str, bool] = {}
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(ray_private, "cluster_address", lambda _: "192.0.2.1:1")
     monkeypatch.setattr(connecting, "_check_that_somebody_listens", lambda _: None)
-    for module in (connecting, terminal):
-        monkeypatch.setattr(module, "own_clusters", lambda: own)
+    monkeypatch.setattr(connecting, "own_clusters", lambda: own)
+    with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):
+        connecting.find_cluster("auto")
+    assert connecting.find_cluster("192.0.2.1:1") == "192.0.2.1:1"
     assert not terminal._has_own_cluster()
     own.update({"192.0.2.1:2": True, "192.0.2.1:3": True})
     assert terminal._has_own_cluster()

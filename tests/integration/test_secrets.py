@@ -45,13 +45,14 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 def test_no_backup_snapshot_or_log_has_a_secret(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     settings: dict[str, Any] = {"replicas": 1, "acceptors": 1, "storage": tmp_path / "data"}
-    own_ensemble(NAME, **settings)
+    ensemble = own_ensemble(NAME, **settings)
     lock = concoord.Lock.options(ensemble=NAME).remote()
     values = concoord.Map.options(name="values", ensemble=NAME).remote()
     with lock:
-        values["key"] = ["a stored value", lock, values]
+        values["key"] = ["a stored value", lock, values, ensemble]
         concoord.backup(tmp_path / "backup", NAME)
     old = secret()
+    assert repr(old) not in repr(find_plan(NAME))
     (tmp_path / "copy").mkdir(0o700)
     for path in list((tmp_path / "data").rglob(f"{FILE_NAME}*")):  # A snapshot may let the acceptor drop its log.
         shutil.copy(path, tmp_path / "copy")
