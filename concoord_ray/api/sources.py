@@ -16,7 +16,15 @@ from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, RunInfo
 from concoord_ray.cluster.restoring import OnProgress, step
-from concoord_ray.disk.files import checked_target, file_pieces, parse_file, read_file, write_file
+from concoord_ray.disk.files import (
+    checked_target,
+    file_pieces,
+    machine_faults,
+    make_directory,
+    parse_file,
+    read_file,
+    write_file,
+)
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role
@@ -124,7 +132,12 @@ def backup_writer(target: str | Path) -> Callable[[bytes], None]:
     parent, key = _split(checked_url(target, "path"))
     if not key or str(target).endswith("/"):
         raise ConfigurationError(f"path={target!r}: add the name of the object to write, as in s3://team/monday.")
-    return partial(_upload, Bucket(parent), key)
+    bucket = Bucket(parent)
+    if bucket.directory is None:
+        return partial(_upload, bucket, key)
+    with machine_faults(bucket.directory):
+        make_directory(bucket.directory)
+    return backup_writer(bucket.directory / key)  # ``obstore`` would let every user read the file.
 
 
 def _write_file(path: Path, snapshot: bytes) -> None:

@@ -64,7 +64,8 @@ class Bucket:
 
     def __init__(self, url: str) -> None:
         self.url = url
-        self._directory = Path(url.removeprefix(_FILE)) if url.startswith(_FILE) else None
+        #: The directory of a ``file://`` URL, else None.
+        self.directory = Path(url.removeprefix(_FILE)) if url.startswith(_FILE) else None
         self._store: ObjectStore | None = None
 
     def url_of(self, key: str) -> str:
@@ -147,16 +148,16 @@ class Bucket:
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         try:
-            if self._directory is not None and verb == "write" and not self._directory.is_dir():
-                make_directory(self._directory)
+            if self.directory is not None and verb == "write" and not self.directory.is_dir():
+                make_directory(self.directory)
             if self._store is None:
                 self._store = self._open()
             yield self._store
         except (BaseError, OSError, ValueError) as error:
-            may_lack = verb != "write" and (verb != "list" or self._directory is not None)
+            may_lack = verb != "write" and (verb != "list" or self.directory is not None)
             if isinstance(error, FileNotFoundError) and may_lack and "NoSuchBucket" not in str(error):
                 raise
-            advice = "the directory" if self._directory else "the URL, the credentials, the region and the network"
+            advice = "the directory" if self.directory else "the URL, the credentials, the region and the network"
             raise ArchiveUnavailable(
                 f"Cannot {verb} {self.url_of(key)}: {_reason_of(error)}. Check {advice}."
             ) from None
@@ -164,18 +165,18 @@ class Bucket:
     def _open(self) -> ObjectStore:
         from obstore.store import LocalStore, from_url  # noqa: PLC0415
 
-        if self._directory is not None:
-            self._directory.stat()  # This tells a missing directory from one that cannot be read.
-            return LocalStore(self._directory, automatic_cleanup=True)
+        if self.directory is not None:
+            self.directory.stat()  # This tells a missing directory from one that cannot be read.
+            return LocalStore(self.directory, automatic_cleanup=True)
         endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
         options: Any = {"allow_http": True} if endpoint.startswith("http://") else None  # As the AWS tools do.
         return from_url(self.url, client_options=options, retry_config=_RETRY)
 
     def _sync(self, key: str) -> None:
         """Make a file durable, which ``obstore`` does not."""
-        if self._directory is None:
+        if self.directory is None:
             return
-        with (self._directory / key).open("rb") as file:
+        with (self.directory / key).open("rb") as file:
             sync(file.fileno())
         for folder in Path(key).parents:
-            sync_directory(self._directory / folder)
+            sync_directory(self.directory / folder)

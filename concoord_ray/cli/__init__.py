@@ -92,6 +92,7 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     """
     token = argparse.ArgumentParser(add_help=False, exit_on_error=False)
     token.add_argument(*flags)
+    token.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # For "-dt TOKEN".
     try:
         found, others = token.parse_known_args(arguments)
     except argparse.ArgumentError:  # The command's own parser reports it.
@@ -100,7 +101,7 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
         from concoord_ray.classic.ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
         os.environ[TOKEN_VARIABLE] = found.token
-        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others])
+        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *found.debug])
 
 
 def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:

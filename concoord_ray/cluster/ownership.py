@@ -37,6 +37,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.knock import answers
+from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import ArchiveReport, MemberReport
@@ -89,6 +90,19 @@ def members_answer(link: ChainLink) -> bool:
         return other_thread.submit(asyncio.run, ask(link.members)).result()
 
 
+def _tls_mismatch(link: ChainLink) -> str:
+    """Return how this process's TLS settings differ from those at the addresses in a link, or "" if they do not.
+
+    A mismatch is only a hint, because another program may have the port of a member that has died.
+    """
+    try:
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(check_tls, (Address(host, port) for _, host, port in link.members)))
+    except ConfigurationError as error:
+        return str(error)
+    return ""
+
+
 def await_vacancy(chain: Chain, last: ChainLink, until_s: float) -> ChainLink:
     """Wait until the last link is a release, or its owner counts as gone, and return that link.
 
@@ -107,7 +121,10 @@ def await_vacancy(chain: Chain, last: ChainLink, until_s: float) -> ChainLink:
             f"{chain} was not released. Its owner last gave a sign of life at {time_text(last.wall_ns)}, and none of "
             f"its members answers here"
         )
-        if time.monotonic() > until_s:
+        is_late = time.monotonic() > until_s
+        if (is_late or not has_told) and (mismatch := _tls_mismatch(last)):
+            text += f" ({mismatch.rstrip('.')})"
+        if is_late:
             raise ConfigurationError(
                 f"{text}. If it still runs, let this cluster reach it, or stop it. Else try again."
             )

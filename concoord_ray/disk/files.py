@@ -25,7 +25,6 @@ import logging
 import os
 import re
 import secrets
-import shutil
 import struct
 import sys
 import time
@@ -546,7 +545,8 @@ class SnapshotFiles:
         with machine_faults(self.directory):
             for path in newest_first(self.directory)[:1]:
                 if not (kept := self.directory / f"{prefix}-{slot_of(path)}").exists():
-                    shutil.copyfile(path, kept)
+                    with path.open("rb") as file:
+                        replace_file(kept, iter(lambda: file.read(_BLOCK_BYTES), b""))
 
     def set_all_aside(self) -> None:
         """Rename all snapshot files to ``*.corrupt``, because their state may be wrong."""

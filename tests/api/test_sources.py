@@ -20,6 +20,7 @@ SNAPSHOT = bytes(StateMachine("e").snapshot())
 def test_a_backup_at_a_url_is_the_same_as_in_a_file(tmp_path: Path) -> None:
     path = tmp_path / "new" / "monday"
     backup_writer(f"file://{path}")(SNAPSHOT)
+    assert path.stat().st_mode & 0o777 == 0o600
     for source in (f"file://{path}", path):
         assert read_source(source, "default", None, unobserved).saved.snapshot == SNAPSHOT
         with pytest.raises(ConfigurationError, match="at= needs an archive"):

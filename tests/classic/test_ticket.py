@@ -112,8 +112,10 @@ def test_repr_traceback_and_pickle_do_not_reveal_the_token_or_secret() -> None:
         pickle.dumps(known_token(TOKEN))
 
 
-@pytest.mark.parametrize("name", ["acceptor", "nameserver -n domain -t 1"])
-def test_the_list_of_processes_does_not_show_the_token(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "flags"), [("acceptor", "-d --token"), ("acceptor", "-dt"), ("nameserver -n domain -t 1", "-d --token")]
+)
+def test_the_list_of_processes_does_not_show_the_token(name: str, flags: str) -> None:
     """Ray's list of drivers shows the same command line."""
     asked = threading.Event()
 
@@ -122,12 +124,12 @@ def test_the_list_of_processes_does_not_show_the_token(name: str) -> None:
         raise QuorumLost("not yet")
 
     with endpoint(TOKEN, make) as where:
-        command = [sys.executable, "-m", "concoord_ray", *name.split(), "-b", where, "-d", "--token", TOKEN, "-p", "0"]
+        command = [sys.executable, "-m", "concoord_ray", *f"{name} -b {where} {flags}".split(), TOKEN, "-p", "0"]
         process = subprocess.Popen(command, env={**os.environ, "PYTHONPATH": ROOT}, stdout=subprocess.DEVNULL)
         try:
             assert asked.wait(60), "the token has to reach the endpoint all the same"
             shown = subprocess.check_output(["ps", "-ww", "-o", "args=", str(process.pid)], text=True)
-            assert shown.strip().endswith(f"{name} -b {where} -d -p 0")
+            assert shown.strip().endswith(f"{name} -b {where} -p 0 -d")
         finally:
             process.kill()
             process.wait()

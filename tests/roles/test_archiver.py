@@ -18,14 +18,15 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind
 from concoord_ray.cluster.members import await_archive
-from concoord_ray.cluster.ownership import best_report, members_answer
-from concoord_ray.errors import ArchiveUnavailable, ConcoordError
+from concoord_ray.cluster.ownership import await_vacancy, best_report, members_answer
+from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles import registry
 from concoord_ray.roles.directory import ArchiveReport
 from tests.machine.log import calling
+from tests.support.certificates import use
 from tests.support.members import PATIENCE_S, Members, members
 
 
@@ -88,7 +89,8 @@ def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(arch
     assert archived.count() == 25
     assert archived.count_in(archived.chain.state_at(between_ns)[1]) == 20
     secret = archived.ensemble.boot(Role.CLIENT, 0).secret
-    assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
+    with archived.ensemble.paused():
+        assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
 
 
 @pytest.mark.parametrize(
@@ -103,7 +105,7 @@ def test_calls_go_on_in_an_outage_with_a_bounded_log_and_the_gap_is_named(archiv
         archived.add(600)  # The log would be full by now.
         assert archived.await_report(lambda report: report.lag_s > 0).error == "The bucket is down."
         with pytest.raises(ArchiveUnavailable, match="still behind"):
-            archived.flush(0.5)
+            archived.flush(2.0)
     archived.flush()
     assert archived.count() == 1200
     archived.await_report(lambda report: report.lag_s == 0 and not report.error)
@@ -177,7 +179,7 @@ def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archi
     assert (archived.count(), archived.chain.state(archived.last()).values) == (10, ())
 
 
-@pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 0.3}], indirect=True)
+@pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 3.0}], indirect=True)
 def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(archived: Archived) -> None:
     archived.flush()
     other = replace(archived.last().owner, run_id="other", ensemble="other", history="other")
@@ -220,3 +222,12 @@ def test_members_answer_only_while_they_run_and_for_their_own_ensemble(archived:
     archived.ensemble.stop(Role.REPLICA, 0)
     archived.ensemble.stop(Role.REGISTRY, 0)
     assert not members_answer(last)
+
+
+def test_a_second_cluster_with_other_tls_settings_is_told_so(
+    archived: Archived, monkeypatch: pytest.MonkeyPatch, certificates: Path
+) -> None:
+    archived.flush()
+    use(monkeypatch, certificates)
+    with pytest.raises(ConfigurationError, match=r"none of its members answers here .This process uses TLS"):
+        await_vacancy(archived.chain, archived.last(), 0.0)
