@@ -672,12 +672,16 @@ class SnapshotStore:
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> None:
+        was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.
         try:
             self._files.write(snapshot.slot, snapshot.data)
         except StorageFailed:
-            if not isinstance(self._files, SnapshotFiles) or self._files.is_intact:
+            if not (was_removed or self._is_removed()):
                 raise
             logger.warning("%s was removed while a snapshot was written", self.directory)  # ``StoredLog`` repairs it.
+
+    def _is_removed(self) -> bool:
+        return isinstance(self._files, SnapshotFiles) and not self._files.is_intact
 
     async def _set_aside(self) -> None:
         async with self._disk_lock:
