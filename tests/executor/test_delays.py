@@ -39,7 +39,7 @@ class Slow:
 
 @pytest.fixture(scope="module")
 def here() -> Iterator[Members]:
-    with members(cancel_timeout_s=2.0) as made:
+    with members(cancel_timeout_s=2.0, election_timeout_s=5.0) as made:
         yield made
 
 
@@ -54,7 +54,7 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     slow, lock = here.create(Slow).object_id, here.create(Lock).object_id
     hanging = here.client.submit(calling(slow, "wait_for_file", str(tmp_path / "go")))
     try:
-        until(lambda: here.client.tracker.requests.in_the_way)
+        until(lambda: here.client.tracker.requests.in_the_way == "Slow.wait_for_file")
         trying = here.client.submit(calling(lock, "acquire", blocking=False), flags=PARKS, wait_s=0.0)
         sessionless = here.another_client()
         with pytest.raises(CallTimeout, match=r"retry is safe.*behind Slow\.wait_for_file"):
@@ -96,11 +96,11 @@ def test_a_condition_waits_for_its_lock_beyond_its_timeout(here: Members) -> Non
 
 @pytest.mark.slow
 def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read() -> None:
-    with members(replicas=3) as here:
+    with members(replicas=3, election_timeout_s=3.0) as here:
         slow, counter = here.create(Slow).object_id, here.create(Counter).object_id
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
         old = leader_of(here)
-        reading = here.client.submit(calling(slow, "ponder", 3.0), readonly=True)
+        reading = here.client.submit(calling(slow, "ponder", 6.0), readonly=True)
         until(lambda: reading.done() or old._supervisor.executing)
         assert here.client.call(calling(counter, "increment")) == 1  # The followers have executed it long before.
         pid = reading.result(PATIENCE_S)
@@ -131,8 +131,8 @@ class Crowd:
 
 @pytest.mark.slow
 def test_leaders_do_not_pass_a_slow_listing_around() -> None:
-    with members(replicas=3) as here:
-        here.create(Crowd, 3.0)
+    with members(replicas=3, election_timeout_s=3.0) as here:
+        here.create(Crowd, 6.0)
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
         old = leader_of(here)
         assert here.client.submit(ListObjects(), readonly=True).result(PATIENCE_S) == []

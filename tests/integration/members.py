@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import concoord_ray as concoord
@@ -43,6 +45,19 @@ def kill(member: MemberStatus | None) -> None:
     assert member is not None
     assert member.pid is not None
     os.kill(member.pid, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def paused(members: tuple[MemberStatus, ...]) -> Iterator[None]:
+    """Pause processes; their connections stay open."""
+    pids = [member.pid for member in members if member.pid is not None]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def data_directory(member: MemberStatus) -> Path:

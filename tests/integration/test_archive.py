@@ -60,9 +60,9 @@ say(tally.add(), lock.acquire_fenced(blocking=False))
 """
 _LAST_CALLS = "say([tally.add() for _ in range(100)][-1])\n"
 _OUTAGE = """
-until(lambda: (status := concoord.status()).archive_lag_s > outage_s and "Cannot write" in " ".join(status.notes))
+until(lambda: ((now := concoord.status()).archive_lag_s or 0) > outage_s and "Cannot write" in " ".join(now.notes))
 say("behind")
-until(lambda: not concoord.status().notes)
+until(lambda: (now := concoord.status()).archive_lag_s is not None and not now.notes)
 """
 
 

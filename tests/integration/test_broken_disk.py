@@ -23,7 +23,7 @@ from concoord_ray.disk.durable import FILE_NAME as DATABASE
 from concoord_ray.disk.durable import log_of
 from concoord_ray.protocol.marker import SIZE_BYTES
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
-from tests.integration.members import a_follower, await_full_strength, kill
+from tests.integration.members import a_follower, await_full_strength, kill, paused
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -37,7 +37,7 @@ MEMBER = 1
 def storage(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The directory of an ensemble that is at full strength before and after every test."""
     path = tmp_path_factory.mktemp("disks")
-    settings: dict[str, Any] = {"disk_retry_s": 2.5, "quorum_timeout_s": 2.0, "snapshot_log_bytes": 4 << 10}
+    settings: dict[str, Any] = {"disk_retry_s": 2.5, "quorum_timeout_s": 6.0, "snapshot_log_bytes": 4 << 10}
     concoord.init(NAME, storage=str(path), timeout_s=INIT_TIMEOUT_S, **settings)
     yield path
     concoord.shutdown(NAME)
@@ -138,8 +138,10 @@ def test_acceptors_return_to_their_locked_directories_when_these_are_free(storag
     until(lambda: all(_is_another(before.acceptors[index]) for index in (0, 1)))
     with pytest.raises((QuorumLost, OutcomeUnknown)):
         counter.increment()
-    for file in locked:
-        file.close()
+    with paused(before.acceptors[2:]):  # Otherwise the first to return makes a majority, which replaces the second.
+        for file in locked:
+            file.close()
+        until(lambda: all(_is_back(each) for each in before.acceptors[:2]))
     _assert_same_identities(before)
     assert counter.increment() in (2, 3)
 
@@ -212,6 +214,11 @@ def _await_fault(member: MemberStatus, storage: Path, counter: Counted | None = 
 def _is_another(member: MemberStatus) -> bool:
     now = _now(member)
     return now.alive and now.incarnation != member.incarnation
+
+
+def _is_back(member: MemberStatus) -> bool:
+    now = _now(member)
+    return now.alive and now.incarnation == member.incarnation
 
 
 def _assert_same_identities(before: EnsembleStatus) -> None:

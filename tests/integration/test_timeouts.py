@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +13,10 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray import MemberStatus
+from concoord_ray.cluster.attachment import attachment_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, kill_with_data
+from tests.integration.members import await_all_alive, kill_with_data, paused
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
@@ -48,19 +46,6 @@ class SleeperState:
         return self.calls
 
 
-@contextlib.contextmanager
-def paused(members: tuple[MemberStatus, ...]) -> Iterator[None]:
-    """Pause processes; their connections stay open."""
-    pids = [member.pid for member in members if member.pid is not None]
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
-
-
 def outcomes_of(calls: list[Callable[[], Any]]) -> list[tuple[Any, float]]:
     """Make all calls at once. Return the result or exception of each, and how long it took."""
 
@@ -88,7 +73,8 @@ def limited(method: Any) -> list[Callable[[], Any]]:
 
 @pytest.fixture(scope="module")
 def sleeping(cluster: str) -> Iterator[str]:
-    yield concoord.init("sleeping", timeout_s=90, cancel_timeout_s=GRACE_S, quorum_timeout_s=4.0).name
+    timeouts: dict[str, Any] = {"cancel_timeout_s": GRACE_S, "quorum_timeout_s": 4.0, "election_timeout_s": 3.0}
+    yield concoord.init("sleeping", timeout_s=90, **timeouts).name
     concoord.shutdown("sleeping")
 
 
@@ -100,7 +86,7 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     lock.release()
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(slow.sleep, 9.0)
-        time.sleep(0.5)
+        until(lambda: attachment_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")
         own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
         ends = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
         call.result(60)
@@ -166,7 +152,7 @@ def test_calls_end_at_their_timeout_without_a_majority(own_ensemble: MakeEnsembl
     for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
         assert isinstance(error, (concoord.CallTimeout, concoord.OutcomeUnknown)), error
         assert took_s < LIMIT_S + 3.0 + SLACK_S
-    time.sleep(1.0)
+    until(lambda: "majority of its acceptors" in attachment_to(name).client.tracker.requests.absence().reason)
     for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
         assert isinstance(error, concoord.CallTimeout), error
         assert "majority of its acceptors" in str(error)

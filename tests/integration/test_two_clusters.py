@@ -32,8 +32,8 @@ def clusters(tmp_path: Path, takeover_s: int) -> Iterator[tuple[Side, Side]]:
         contextlib.closing(Side(os.environ.get("OTHER_PYTHON", sys.executable), **settings)) as green,
     ):
         assert blue(sides.count) == green(sides.count) == 0
-        assert blue(sides.is_owner)
-        assert green(sides.is_guest)
+        until(lambda: blue(sides.is_owner))
+        until(lambda: green(sides.is_guest))
         yield blue, green
 
 
@@ -68,16 +68,16 @@ def test_the_second_cluster_takes_over_and_a_rollback_goes_unnoticed(
     blue(concoord.shutdown)
     of_blue = blue(sides.end_load)
     await_progress(green)
-    assert green(sides.is_owner)
+    until(lambda: green(sides.is_owner))
 
     blue(sides.start_load, str(tmp_path / "blue again"))
-    assert blue(sides.is_guest)
-    leader = green(concoord.status).leader
+    until(lambda: blue(sides.is_guest))
+    leader = until(lambda: green(concoord.status).leader)
     blue(concoord.shutdown)
     of_blue |= {f"{way} again": outcome for way, outcome in blue(sides.end_load).items()}
     await_progress(green)
     assert leader is not None
-    assert leader.incarnation in [each.incarnation for each in green(concoord.status).replicas]
+    until(lambda: leader.incarnation in [each.incarnation for each in green(concoord.status).replicas])
 
     of_green = green(sides.end_load)
     check_counts(green(sides.count), of_green, of_blue)
@@ -109,7 +109,7 @@ def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Sid
     until(lambda: blue(sides.is_fenced), sides.PATIENCE_S, 0.5)
     until(lambda: blue(sides.is_guest), sides.PATIENCE_S, 0.5)
     assert blue(concoord.status).id == green(concoord.status).id
-    assert green(sides.is_owner)
+    until(lambda: green(sides.is_owner))
 
     green(concoord.shutdown)
     blue(concoord.shutdown)  # It may be in the middle of its takeover.
