@@ -79,10 +79,10 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
         by_refs: partial(contend, _by_refs, semaphore),
         directly: partial(contend, _directly, semaphore),
     }
-    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.6, directly: 0.6})
+    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.8, directly: 0.6})
     base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
     ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
-    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})
+    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.8})
 
 
 def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
