@@ -362,7 +362,7 @@ def _return_to_data(seen: Observed) -> NewLayout | None:
 
 
 def _restart_lost(seen: Observed) -> NewLayout | None:
-    """Restart members that have no node. They keep their index, so they find their data if the new node has them."""
+    """Restart members that have no node. Each keeps its index, so it finds any data that it has on the new node."""
     old = seen.layout
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
     new = placed(old.at(lost), seen.nodes, seen.config)

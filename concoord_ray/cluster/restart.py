@@ -354,7 +354,7 @@ def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], presen
 
 
 def _epoch_of(index: int, votes: Votes, newest: View) -> int:
-    """Return the last epoch that an acceptor has votes for, or will have once it is told of the newest view."""
+    """Return the epoch of ``newest`` if that view includes the acceptor, else the epoch of its stored ``votes``."""
     return newest.epoch if Member(Role.ACCEPTOR, index, votes.incarnation) in newest.acceptors else votes.epoch
 
 

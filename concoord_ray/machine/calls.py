@@ -410,7 +410,7 @@ class Calls(Host):
     # Timers.
 
     def fire_timers(self) -> bool:
-        """Handle every deadline that ensemble time has passed. Returns whether there was one."""
+        """Handle every alarm and call timeout that is due at ``state.time_ns``. Returns whether there was one."""
         state = self.state
         fired = False
         growth: dict[int, int] = {}

@@ -115,7 +115,7 @@ class KeyedCalls:
 
 
 def _not_with_key(method: str, what: str, decorator: str) -> Answer:
-    """Return the answer for a method that waits or takes something, although it is not marked so."""
+    """Return the error for a call with an idempotency key whose method, without a decorator, waited or acquired."""
     text = (
         f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
         f"with @concoord.{decorator}, and call it without a key."

@@ -214,8 +214,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
         Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
         task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
-        normally. Raises RuntimeError if there is no such grant. For a grant whose ``ttl`` is over already, this returns
-        True at once, until its holder has tried to release it.
+        normally. Raises RuntimeError if there is no such grant. If the grant's ``ttl`` has run out already, return True
+        at once. The lock forgets such a grant when the former holder calls ``release`` or ends.
         """
         if (expiries := self._expiries) is not None and (
             expiries.late(current().owner, self._claims()) if token is None else expiries.has_expired(token)

@@ -201,7 +201,7 @@ def _keys(owner: Owner) -> tuple[_Key, ...]:
 
 @stored("PermitRequest")
 class _PermitRequest(NamedTuple):
-    """The note of a call that waits for permits."""
+    """The number of permits that a parked ``acquire`` asks for, and their ``ttl``. Kept in ``Waiter.note``."""
 
     n: int
     ttl_s: float | None

@@ -27,7 +27,8 @@ Views:
 - P8. A leader replaces a silent acceptor only by an acceptor that answers, and changes the acceptors only if a majority
   of the new acceptors has just answered. Otherwise the ensemble could move to members that cannot decide anything.
 - P9. The leader of a new epoch proposes nothing until the other replicas have entered it, or an election timeout has
-  passed. If the only replica that knew of the epoch were lost, nobody would look for what it acknowledged there.
+  passed. Otherwise the leader might answer calls in an epoch that no other replica knows of. If that leader were then
+  lost, no replica would ask the new epoch's acceptors for those calls.
 
 Elections:
 

@@ -333,7 +333,7 @@ class SnapshotChunk(_Message, frozen=True, array_like=True, tag=14):
 
 
 class SnapshotComing(_Message, frozen=True, array_like=True, tag=19):
-    """Replica to replica, in answer to a SnapshotPull with this ``above``: I am making a snapshot, please wait."""
+    """Replica to replica, in answer to the SnapshotPull with the same field ``above``: a snapshot is being taken."""
 
     above: int
 

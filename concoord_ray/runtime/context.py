@@ -216,7 +216,10 @@ class Primitive:
         """
 
     def _release_scope(self, scope: Scope) -> None:
-        """Release all grants of a scope that has ended. None of the scope's calls still waits to hold something."""
+        """Release all grants of a scope that has ended.
+
+        The scope's calls that waited to acquire something, such as a lock, have been cancelled already.
+        """
 
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
