@@ -22,7 +22,7 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 class _AliasLoader(Loader):
-    """Returns a module that is already imported."""
+    """A loader that returns an already imported module, so that the module gets a second name."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
@@ -41,7 +41,7 @@ class _AliasLoader(Loader):
 class AliasFinder(MetaPathFinder):
     """Finds ``concoord`` and its modules.
 
-    It must be the first finder, because Python's own would load the files a second time.
+    It must come first in ``sys.meta_path``, because Python's own finders would load the files a second time.
     """
 
     @override
@@ -63,7 +63,7 @@ class AliasFinder(MetaPathFinder):
         )
 
     def _is_taken(self) -> bool:
-        """Return whether another module has the name. A directory without ``__init__.py`` does not count."""
+        """Return whether another module is called ``concoord``. A directory without ``__init__.py`` does not count."""
         specs = (finder.find_spec("concoord", None) for finder in sys.meta_path if type(finder) is not AliasFinder)
         return any(spec is not None and spec.origin is not None for spec in specs)
 
@@ -71,8 +71,9 @@ class AliasFinder(MetaPathFinder):
 def name_modules_by_class(package: str) -> None:
     """Let each class of a package be imported from a module of its own, as in ConCoord.
 
-    ``objects.rlock`` is then the module that has ``RLock``. Only the package itself has a name like ``DRLock``, so
-    ``threadingobject.drlock`` is the package.
+    For example, ``objects.rlock`` becomes an alias of the module that defines ``RLock``. A name like ``DRLock`` exists
+    only in the package, not in the module that defines the class. So ``threadingobject.drlock`` becomes an alias of the
+    package itself.
     """
     home = sys.modules[package]
     for name in vars(home)["__all__"]:

@@ -15,12 +15,13 @@ from concoord_ray.errors import ConfigurationError
 #: The largest length that a frame's header can hold.
 LARGEST_FRAME_BYTES = (1 << 30) - 1
 
-#: The limit for each role. Every member talks to every other, so useful numbers are much smaller.
+#: The maximum number of members of each role. Every member talks to every other, so useful numbers are much smaller.
 MAX_MEMBERS = 99
-#: The largest number in a message between members.
+#: The largest integer that a message between members can carry.
 _MAX_INT = (1 << 63) - 1
 
-#: Each row says: this setting must be at least so many times that setting, or else this would happen.
+#: Each row is (setting, factor, other setting, consequence). The setting must be at least ``factor`` times the other
+#: one. The consequence of a smaller value goes into the error message.
 _NOT_BELOW = (
     ("session_ttl_s", 4, "heartbeat_interval_s", "live clients would expire"),
     ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
@@ -51,19 +52,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: unsynced files in their node's Ray directory (``disk.scratch``). Those files survive the death of a process, but
     #: not the end of the node.
     storage: str = ""
-    #: Least growth of the log before a replica writes the next snapshot to its disk.
+    #: The log must grow by at least this much before a replica writes its next snapshot to disk.
     snapshot_log_bytes: int = 4 << 20
     #: Longest pause of a member after a disk failure, before it tries again.
     #: Without storage it is also the interval at which a member checks that its files are still there.
     disk_retry_s: float = 5.0
 
     # The archive.
-    #: The URL under which the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
+    #: The URL of the archive, where the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
     archive: str = ""
-    #: How far back the archive can restore. What is needed only for earlier times is deleted.
+    #: How far back in time a restore from the archive can go. Data that only older states need are deleted.
     archive_retention_s: float = 7 * 24 * 3600.0
-    #: An owner that has not written to the archive for so long, and does not answer, is replaced. An idle owner writes
-    #: three times in this period.
+    #: Another run may take the archive over if the run that owns it has not written to it for this long, and does not
+    #: answer. An idle run writes three times in this period.
     archive_takeover_s: float = 30.0
 
     # Logs.
@@ -72,8 +73,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: "DEBUG", "INFO", ...; empty for CONCOORD_LOG_LEVEL of each node, or WARNING if that is not set.
     log_level: str = ""
 
-    # Silence. A closed connection causes suspicion at once; these are for members and processes that hang.
-    #: Interval at which a leader shows that it lives.
+    # Timeouts. A closed connection is noticed at once, so these are for members and processes that hang.
+    #: Interval at which the leader sends heartbeats.
     heartbeat_interval_s: float = 0.1
     #: Another replica takes over when the leader has been silent for a random time between this and twice this.
     election_timeout_s: float = 1.5
@@ -81,17 +82,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     session_ttl_s: float = 10.0
     #: Time without a leader before a call fails with QuorumLost.
     quorum_timeout_s: float = 15.0
-    #: Timeout for cancelling a call whose own timeout is over; after it the call ends with OutcomeUnknown.
+    #: A call that times out is cancelled. If that is not confirmed within this time, the call raises OutcomeUnknown.
     cancel_timeout_s: float = 3.0
-    #: Longest run of one method, or of other user code on a replica. After it the object is quarantined.
+    #: If one method, or other user code, runs for longer than this on a replica, its object is quarantined.
     method_timeout_s: float = 30.0
-    #: A call that runs for so long counts as slow: the log, the status and the timeouts of other calls name its method.
+    #: A call that runs for this long counts as slow. Its method is then named in log messages, in the status, and in
+    #: the errors of calls that time out behind it.
     slow_method_s: float = 0.1
 
     # Calls in flight. Beyond these limits calls wait, or fail with Overloaded.
     #: The largest message. An argument or result must be a little smaller; else its call fails with FrameTooLarge.
     max_frame_bytes: int = 64 << 20
-    #: Unfinished calls of one process. Calls that may wait for long and all other calls are counted separately.
+    #: The most unfinished calls of one process. The limit applies separately to calls that may be parked, such as
+    #: ``acquire``, and to all other calls.
     max_calls_per_process: int = 100_000
     #: Size of the arguments of one process's unfinished calls, counted separately in the same way.
     max_bytes_per_process: int = 256 << 20
@@ -103,7 +106,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # The log.
     #: Slots that every replica has executed are dropped from the log in steps of this many.
     truncate_slots: int = 4096
-    #: Commands wait while the part of the log that some replica still needs is longer than this.
+    #: New commands wait while the part of the log that some replica still needs is larger than this.
     max_log_bytes: int = 256 << 20
     #: Slots between comparisons of the replicas' states, which find methods that are not deterministic.
     digest_interval_slots: int = 1000
@@ -133,7 +136,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def catch_up_page_bytes(self) -> int:
-        """The size of the part of the log that one message brings to a member that is behind."""
+        """How many bytes of the log are sent in one message to a member that is catching up."""
         return min(4 << 20, self.max_frame_bytes // 4)
 
     @property
@@ -143,7 +146,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def max_kept_bytes(self) -> int:
-        """The limit for the unconfirmed results of all processes together."""
+        """The limit on the total size of the unacknowledged results of all processes together."""
         return max(1 << 30, 4 * self.max_unacknowledged_bytes)
 
     @property

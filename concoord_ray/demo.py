@@ -29,9 +29,9 @@ import concoord_ray as concoord
 PERMITS = 2
 WORKERS = 6
 INCREMENTS_PER_PERMIT = 10
-#: Working time before the leader is killed, and after everything is back.
+#: How long the workers run before the leader is killed, and again after the killed replica has restarted.
 WORK_S = 3.0
-#: Timeout of each step on a busy machine.
+#: Timeout of each step. It is long enough for a busy machine.
 PATIENCE_S = 60.0
 
 
@@ -49,7 +49,7 @@ class Worker:
     """An ordinary Ray actor that repeatedly takes a permit, counts, and releases the permit."""
 
     def __init__(self, semaphore: Any, counter: Any, by_ref: bool) -> None:
-        """Call by ``.remote()`` if ``by_ref``, else directly."""
+        """With ``by_ref`` the worker calls the semaphore and the counter by ``.remote()``, and otherwise directly."""
 
         def call(method: Any) -> Any:
             return ray.get(method.remote()) if by_ref else method()
@@ -115,7 +115,7 @@ class Demo:
         print(f"{time.monotonic() - self._started_s:6.1f} s  {text}", file=self._output, flush=True)
 
     def run(self) -> bool:
-        """Work, kill the leader, work on, and check; return whether nothing was lost."""
+        """Run the workers, kill the leader half-way, and return whether all the final checks have passed."""
         self.say("starting 3 acceptors, 3 replicas and a registry, as Ray actors on this machine")
         ensemble = concoord.init(timeout_s=PATIENCE_S)
         semaphore = concoord.Semaphore.remote(PERMITS)
@@ -155,7 +155,7 @@ class Demo:
         return sum(count for count, _ in ray.get([worker.progress.remote() for worker in workers], timeout=PATIENCE_S))
 
     def _kill_leader(self, ensemble: concoord.Ensemble, workers: Sequence[Any]) -> None:
-        """Kill the leader's process, and print what happens until it is back."""
+        """Kill the leader's process, and print the steps of the failover until the killed replica has restarted."""
         old = self._wait(lambda: ensemble.status().leader, "no replica leads")
         killed_at_s = time.monotonic()
         os.kill(old.pid, signal.SIGKILL)
@@ -183,7 +183,7 @@ class Demo:
         self.say(f"BACK       replica {old.index}, pid {back.pid}: it has caught up to slot {back.applied_slot:,}")
 
     def _wait(self, look: Callable[[], Any], otherwise: str) -> Any:
-        """Call ``look`` until it returns something, and return that."""
+        """Poll ``look`` until its result is not None, and return it. ``otherwise`` is the text of the TimeoutError."""
         until_s = time.monotonic() + PATIENCE_S
         while (found := look()) is None:
             if time.monotonic() > until_s:
@@ -193,7 +193,7 @@ class Demo:
 
 
 def main() -> int:
-    """Run the demo on a Ray of its own."""
+    """Run the demo on a new local Ray cluster, and return the exit code."""
     demo = Demo()
     demo.say("starting Ray")
     ray.init(

@@ -30,7 +30,7 @@ class NoSuchObject(ConcoordError, LookupError):
 
 
 class ObjectExists(ConcoordError):
-    """An object of that name exists already; ``get_if_exists=True`` attaches to it instead, if it is of that class."""
+    """The name is taken by another object. ``get_if_exists=True`` returns that object, if it has the same class."""
 
 
 class NotDeterministic(ConcoordError):
@@ -48,8 +48,8 @@ class Quarantined(ConcoordError):
 class SessionExpired(ConcoordError):
     """This process was silent for longer than the session TTL, or an operator has ended its session.
 
-    Its calls in that session were not executed, or no longer wait. What it held was released. The next call opens a new
-    session.
+    The session's unfinished calls were not executed, or no longer wait. The locks and other grants that the process
+    held were released. The process's next call opens a new session.
     """
 
 
@@ -58,26 +58,27 @@ class OutcomeUnknown(ConcoordError):
 
 
 class QuorumLost(ConcoordError):
-    """No leader was found, and the call was not proposed; the message says why. Safe to retry when there is one."""
+    """No leader was found, and the call was not proposed; the message says why. Safe to retry once a leader exists."""
 
 
 class Overloaded(ConcoordError):
     """A limit of the ensemble or this process is reached. The call was not executed: safe to retry later.
 
-    A call that can wait for room does so before this is raised. A blocking method of your own may have been executed up
-    to the point where it had to wait: let it wait before it changes anything.
+    Where possible, a call first waits for room under the limit. A blocking method of your own may have been executed up
+    to the point where it had to wait. So write such a method to wait first, and to change the object only afterwards.
     """
 
 
 class CallCancelled(ConcoordError):
-    """The call was cancelled. If it was already waiting, what its method did before that remains."""
+    """The call was cancelled. If it was already waiting, the changes that its method made before are not undone."""
 
 
 class CallTimeout(ConcoordError, TimeoutError):
     """No answer came within the ``timeout`` given to ``.options(timeout=...)``. The call was cancelled.
 
-    Safe to retry if the call had not run, or if its method only waits, as ``acquire`` does. What a method did before it
-    began to wait remains: ``Condition.wait`` has released its lock. The message says which case it is.
+    Safe to retry if the call had not run, or if its method only waits, as ``acquire`` does. Changes that a method made
+    before it began to wait are not undone: for example, ``Condition.wait`` has released its lock. The message says
+    which case applies.
     """
 
 
@@ -89,7 +90,7 @@ class IdempotencyError(ConcoordError):
 
 
 class HistoryLost(ConcoordError):
-    """The changes that a watch needs next are not kept. Start a new watch, and read the object again."""
+    """The object's history lacks the changes that a watch needs next. Start a new watch, and read the object again."""
 
 
 class Unauthorized(ConcoordError):
@@ -106,8 +107,8 @@ class FrameTooLarge(ConcoordError):
 class ResultTooLarge(FrameTooLarge):
     """The call **was executed**, and its changes stay, but its result is larger than ``max_frame_bytes``, and is lost.
 
-    A retry executes the method again, unless the call has an idempotency key. Such a retry also raises this error if
-    the result of the first call was dropped because of ``max_idempotency_bytes``.
+    A retry executes the method again, unless the call has an idempotency key. A retry with a key also raises this error
+    if the result of the first call was dropped because of ``max_idempotency_bytes``.
     """
 
 
@@ -130,7 +131,7 @@ class StorageBusy(StorageError):
 class StorageCorrupt(StorageError):
     """Data on disk differ from what was written, or are partly missing. None of them are used.
 
-    Set them aside and start as a new member: the rest of the ensemble has what was lost.
+    Move the damaged data away, so that the member starts as a new one. The rest of the ensemble has what was lost.
     """
 
 

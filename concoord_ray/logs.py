@@ -1,7 +1,7 @@
 """Send each process's log messages to its console, and over the network to a log daemon or a terminal.
 
-A log daemon has a port (``LogReceiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal has none: it fetches its
-member's lines through Ray (``ProcessLog.read``).
+A log daemon listens on a port (``LogReceiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal that shows a member's
+log opens no port: it fetches the member's lines through Ray (``ProcessLog.read``).
 
 A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
@@ -50,8 +50,8 @@ _QUEUE_LINES = 4000
 #: The number of recent lines that a process keeps, for a new receiver and for a terminal's next ``read``.
 _RECENT_LINES = 2000
 
-#: Time until the connection to a peer that reads nothing is closed. It is long because the peer may be a paused
-#: terminal.
+#: A connection is closed when its peer has read nothing for this long. The timeout is generous because the peer may be
+#: a paused terminal.
 _PEER_TIMEOUT_S = 60.0
 _RECONNECT_S = (0.1, 5.0)
 #: How long an exiting process waits for its queued lines to be sent.
@@ -80,7 +80,7 @@ _decode = msgspec.json.Decoder(Line).decode
 class LogPosition(NamedTuple):
     """How far a reader has got in the log of a process."""
 
-    #: A random number of that process, since a restarted member counts its lines anew.
+    #: A random id of the logging process. A restarted member gets a new id, because it counts ``lines`` from 0 again.
     process: int = 0
     lines: int = 0
 
@@ -299,7 +299,10 @@ class ProcessLog:
         logging.getLogger().addHandler(handler)
 
     def read(self, after: LogPosition, level: str) -> LogExcerpt:
-        """Return the recent lines of at least ``level`` that follow ``after``. Such lines are kept from now on."""
+        """Return the recent lines of at least ``level`` that follow the position ``after``.
+
+        If the package's log level is above ``level``, lower it, so that such lines are recorded from now on.
+        """
         number = level_of(level)
         if number < _package.level:
             _package.setLevel(number)
@@ -313,9 +316,9 @@ class LogReceiver:
     """Receives log lines from many senders in its own thread, and calls ``handle`` in that thread for each record.
 
     A record is an ordinary ``logging.LogRecord`` with one more attribute, ``source``, which describes its process.
-    While ``handle`` blocks nothing is read, and senders keep their lines.
+    While ``handle`` blocks, the receiver reads nothing, and lines queue up in the senders.
 
-    With ``RAY_USE_TLS``, only senders with a certificate of the cluster's CA are heard. Without it, everybody is.
+    With ``RAY_USE_TLS``, only senders with a certificate of the cluster's CA are accepted. Otherwise any sender is.
     """
 
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
@@ -374,7 +377,7 @@ class LogReceiver:
         return True
 
     def refuse(self, what: str) -> None:
-        """Count an input that is no log line, and report it unless another was reported a short while ago."""
+        """Count an invalid input, described by ``what``. Report it now, unless another was reported a moment ago."""
         self._junk += 1
         if not self._is_junk_told:
             self._tell_junk(what)
@@ -414,7 +417,7 @@ class _Sender(asyncio.Protocol):
         self._receiver.opened(self)
 
     async def _secure(self, tls: ssl.SSLContext) -> None:
-        """Run the TLS handshake. A server with ``ssl=`` would do that too, but hide every failure."""
+        """Run the TLS handshake. ``create_server(ssl=...)`` could run it too, but would hide every failure."""
         try:
             self._secured = await asyncio.get_running_loop().start_tls(
                 self._transport, self, tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S

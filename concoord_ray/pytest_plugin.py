@@ -35,14 +35,17 @@ def _concoord_shared() -> Iterator[SharedEnsembles]:
 
 @pytest.fixture
 def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:
-    """An ensemble without earlier tests' objects. It is the default one in the test, and in its tasks and actors."""
+    """An ensemble on Ray, without earlier tests' objects. It is the default in the test and its tasks and actors."""
     with _concoord_shared.lend(3 if "concoord_faults" in request.fixturenames else 1) as ensemble:
         yield ensemble
 
 
 @pytest.fixture
 def concoord_faults(concoord_ensemble: Ensemble) -> Faults:
-    """The same with three acceptors and replicas, and ``kill_leader()``, ``kill_acceptor()``, ``expire_session()``."""
+    """Faults to inject into ``concoord_ensemble``: ``kill_leader()``, ``kill_acceptor()``, ``expire_session()``.
+
+    With this fixture, that ensemble has three acceptors and three replicas.
+    """
     from concoord_ray.testing import Faults  # noqa: PLC0415
 
     if concoord_ensemble.config.replicas == 1:

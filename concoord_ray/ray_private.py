@@ -1,9 +1,9 @@
 """Wrap Ray's internals: its private names, and the call stacks of its workers. No other module uses them.
 
-Each function provides one capability. Its docstring ends with "Without it:", which says what is lost if a version of
-Ray no longer has the private name; the function then falls back to public names, or reports that it cannot do it. A
-test in ``tests/integration`` removes all of these names but the key-value store. Elsewhere ruff refuses Ray's private
-modules (``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
+Each function provides one capability. Its docstring ends with "If Ray's internals change:", which says what is lost if
+a version of Ray no longer has the private name; the function then falls back to public names, or reports that it cannot
+do it. A test in ``tests/integration`` removes all of these names but the key-value store. Elsewhere ruff refuses Ray's
+private modules (``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
 """
@@ -48,12 +48,12 @@ _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
 _serials = itertools.count(1)
 
-#: Timeout for reading the ref by which ``own_refs`` tests Ray. The number also serves as that ref's value.
+#: Timeout for reading the trial ref that ``own_refs`` creates. The number also serves as that ref's value.
 _TRIAL_S = 5.0
 #: Longest wait for another process to put a value into the object store.
 _STORE_WITHIN_S = 60.0
-#: The handles in a value in the object store are held this long after the value's ref is gone. That gives the last
-#: reader time to record its own handles in the log.
+#: If a value in the object store contains handles, this process keeps them for this long after the value's ref is gone.
+#: That gives the value's last reader time to record its own handles in the log.
 _HANDOVER_S = 5.0
 #: Interval of checks whether a value has been stored, and whether the refs of stored values still exist.
 _POLL_S = 0.2
@@ -74,10 +74,10 @@ def _find(module: str, path: str) -> Any:
 
 
 def worker_id() -> bytes:
-    """Return Ray's id of this process, new after every ``ray.init``; empty if it is not connected.
+    """Return Ray's id of this process, which changes with every ``ray.init``; empty if the process is not connected.
 
-    Without it: each call takes two microseconds more, and takes a lock of Ray, which a forked child may find held for
-    ever.
+    If Ray's internals change: each call takes two microseconds more, and takes a lock of Ray, which a forked child may
+    find held for ever.
     """
     try:
         worker: Any = ray._private.worker.global_worker
@@ -88,9 +88,9 @@ def worker_id() -> bytes:
 
 
 def connection_check() -> Callable[[], bool]:
-    """Return a function that tells whether this process still has its present connection to Ray.
+    """Return a function that returns True until the current connection to Ray ends or is replaced by a new one.
 
-    Without it: each call asks for the ``worker_id``, which takes some microseconds.
+    If Ray's internals change: each call asks for the ``worker_id``, which takes some microseconds.
     """
     worker, known = _find("ray._private.worker", "global_worker"), worker_id()
     if getattr(worker, "node", None) is None:
@@ -102,7 +102,7 @@ def connection_check() -> Callable[[], bool]:
 def actor_class() -> str:
     """Return the class name of the actor that this worker runs, empty if it runs none.
 
-    Without it: ``concoord ps`` shows an actor by its pid alone.
+    If Ray's internals change: ``concoord ps`` shows an actor by its pid alone.
     """
     try:
         worker = ray._private.worker.global_worker
@@ -114,7 +114,7 @@ def actor_class() -> str:
 def is_worker() -> bool:
     """Return whether Ray started this process to run tasks and actors, so that it is no driver.
 
-    Without it: Ray warns once in the log of each driver that drivers have no task.
+    If Ray's internals change: Ray warns once in the log of each driver that drivers have no task.
     """
     try:
         return bool(ray._private.worker.global_worker.mode == ray.WORKER_MODE)
@@ -131,7 +131,7 @@ def _has_task() -> bool:
 def is_ray_client() -> bool:
     """Return whether this process is connected by Ray Client ("ray://..."), and so is not part of the cluster.
 
-    Without it: such a process is told that there is no ensemble.
+    If Ray's internals change: such a process is told that there is no ensemble.
     """
     connected = _find("ray.util.client", "ray.is_connected")
     return connected is not None and bool(connected())
@@ -140,20 +140,20 @@ def is_ray_client() -> bool:
 def task_attempt() -> int:
     """Return how often the calling thread's Ray task was started before.
 
-    Without it: a task that Ray retries in the same worker still holds the locks of its first attempt.
+    If Ray's internals change: a task that Ray retries in the same worker still holds the locks of its first attempt.
     """
     attempt = _find("ray._private.worker", "global_worker.core_worker.get_current_task_attempt_number")
     return 0 if attempt is None else int(attempt())
 
 
 def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
-    """Find Ray's loop in the stack of a worker's main thread.
+    """Search the stack of a worker's main thread, from ``frame`` outwards, for Ray's ``main_loop``.
 
-    Return whether the loop is there, and the frame that it has called: a task's function, or None if the worker is
-    idle.
+    Return (whether the loop was found, the frame that the loop has called). That frame is a task's function, or None if
+    the worker is idle.
 
-    Without it: (False, None). A task's locks are then not released when the task ends, but only when its worker ends or
-    runs another task that uses the ensemble.
+    If Ray's internals change: (False, None). A task's locks are then not released when the task ends, but only when its
+    worker ends or runs another task that uses the ensemble.
     """
     above = None
     while frame is not None:
@@ -168,7 +168,8 @@ def cluster_address(address: str) -> str:
 
     Raises ConnectionError if there is no cluster.
 
-    Without it: return the address unchanged. A command then hangs for minutes on a machine whose cluster was killed.
+    If Ray's internals change: return the address unchanged. A command then hangs for minutes on a machine whose cluster
+    was killed.
     """
     canonicalize = _find("ray._private.services", "canonicalize_bootstrap_address_or_die")
     return address if canonicalize is None else str(canonicalize(address))
@@ -177,8 +178,8 @@ def cluster_address(address: str) -> str:
 def draining_nodes() -> set[str]:
     """Return the ids of the nodes that Ray drains: after SIGTERM, ``ray drain-node``, or a notice of preemption.
 
-    Without it: return an empty set. Members then leave a node in advance only after ``concoord drain``, and no gateway
-    starts there.
+    If Ray's internals change: return an empty set. Members then leave a node in advance only after ``concoord drain``,
+    and no gateway starts there.
     """
     draining = _find("ray._private.state", "state.get_draining_nodes")
     return set() if draining is None else set(draining())
@@ -198,9 +199,9 @@ class MonitorMode(str, enum.Enum):
 def monitor_mode() -> MonitorMode | None:
     """Read the monitor's mode from the command lines of the head's processes. Return None if these are not visible.
 
-    The answer is there as soon as the head is, long before an autoscaler first reports.
+    The mode can be read as soon as the head has started, long before an autoscaler first reports.
 
-    Without it: no autoscaler is noticed. Members spread over all nodes, and keep them from scaling down.
+    If Ray's internals change: no autoscaler is noticed. Members spread over all nodes, and keep them from scaling down.
     """
     commands = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -223,9 +224,11 @@ def monitor_mode() -> MonitorMode | None:
 def is_gcs_in_memory() -> bool:
     """Return whether the GCS has neither Redis nor RocksDB, so that the loss of the head ends the cluster.
 
-    The head notes this in the key-value store when it starts, whether or not usage statistics are sent.
+    The head writes the GCS's kind of storage to the key-value store when it starts, whether or not usage statistics are
+    sent.
 
-    Without it: return False. Under an autoscaler, members then spread over the worker nodes, which ``status`` lists.
+    If Ray's internals change: return False. Under an autoscaler, members then spread over the worker nodes, which
+    ``status`` lists.
     """
     get = _find("ray.experimental.internal_kv", "_internal_kv_get")
     return get is not None and get("extra_usage_tag_gcs_storage", namespace="usage_stats") == b"memory"
@@ -237,12 +240,12 @@ def is_gcs_in_memory() -> bool:
 def counts_references() -> bool:
     """Return whether Ray counts the ObjectRefs in what the calling thread is pickling.
 
-    Ray counts those that its own pickler meets. It does not count those in a pickle inside that pickle, nor those in
-    the constructor arguments of an actor that may restart: Ray builds the actor again from the pickle, even if the refs
-    are gone.
+    Ray counts the refs that its own pickler serializes. It does not count refs in another pickle that is nested in
+    Ray's, nor refs in the constructor arguments of an actor that may restart: Ray builds the actor again from the
+    pickle, even if the refs are gone.
 
-    Without it: return False. An unnamed object whose handle was sent to another process then exists until it is
-    deleted.
+    If Ray's internals change: return False. An unnamed object whose handle was sent to another process then exists
+    until it is deleted.
     """
     context = _find("ray._private.worker", "global_worker.get_serialization_context")
     is_for_ray = None if context is None else getattr(context(), "is_in_band_serialization", None)
@@ -264,7 +267,8 @@ def counts_references() -> bool:
 def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:
     """Create an ObjectRef; Ray calls ``dropped``, on a thread of its own, when no reference to it is left anywhere.
 
-    Without it: return None, with the same loss as for ``counts_references``.
+    If Ray's internals change: return None. An unnamed object whose handle was sent to another process then exists until
+    it is deleted.
     """
     add = _find("ray._private.worker", _ADD_DROPPED)
     token = None if add is None else ray.put(b"")
@@ -284,8 +288,8 @@ class _Leaving:
 def before_disconnect(leave: Callable[[], None]) -> bool:
     """Call ``leave`` when ``ray.shutdown`` begins, while Ray still counts references. Safe to repeat.
 
-    Without it: return False. If a process calls ``ray.shutdown`` while it has handles of unnamed objects that it passed
-    on, these objects exist until they are deleted.
+    If Ray's internals change: return False. If a process calls ``ray.shutdown`` while it has handles of unnamed objects
+    that it passed on, these objects exist until they are deleted.
     """
     thrown_away = _find("ray._private.worker", "global_worker.serialization_context_map")
     if isinstance(thrown_away, dict) and leave not in thrown_away:
@@ -298,12 +302,12 @@ def on_end(
 ) -> None:
     """Call ``ended`` when the result of ``ref`` has arrived, with the error if it is one.
 
-    Call ``dropped`` before that if no reference to it is left in any process: nobody can read the result any more. Ray
-    runs both on threads of its own. The ref's own future, which ``await ref`` uses, counts as a reference until the
-    result has arrived, even if the waiting was cancelled.
+    Call ``dropped`` if the last reference to ``ref`` in any process is gone before the result arrives, so that nobody
+    can read the result. Ray runs both callbacks on threads of its own. The ref's own future, which ``await ref`` uses,
+    counts as a reference until the result has arrived, even if the waiting was cancelled.
 
-    Without it: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or permit then stays
-    held until the process ends.
+    If Ray's internals change: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or
+    permit then stays held until the process ends.
     """
     add = None if dropped is None else _find("ray._private.worker", _ADD_DROPPED)
     on_completed = getattr(ref, "_on_completed", None)
@@ -325,7 +329,7 @@ def on_end(
 
 
 class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
-    """An ObjectRef that has its value from the start. It is pickled with that value, so no process has to keep it."""
+    """An ObjectRef that has its value from the start. Its pickle has the value, so no process has to keep it."""
 
     __slots__ = ("_parts",)
 
@@ -341,7 +345,7 @@ class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
 
 
 class StoredValue(NamedTuple):
-    """The value of a ref from ``OwnRefs.new``, as Ray's object store has it."""
+    """The serialized value of a ref from ``OwnRefs.new``, with what ``store_for_owner`` needs to store it."""
 
     key: bytes
     owner_address: bytes
@@ -358,7 +362,7 @@ def store_for_owner(value: StoredValue) -> None:
     The creating process cannot store the value itself: Ray would mark the value as freed in that process, and report
     that to the ref's readers.
 
-    Without it: raise AttributeError. The value is then copied into every task that gets its ref.
+    If Ray's internals change: raise AttributeError. The value is then copied into every task that gets its ref.
     """
     worker: Any = ray._private.worker.global_worker
     ref: ray.ObjectRef[Any] = ray.ObjectRef(value.key)
@@ -367,7 +371,10 @@ def store_for_owner(value: StoredValue) -> None:
 
 
 class RefBell:
-    """An ObjectRef without a value, used as a signal. Ray takes back the CPU of a task that waits for a ref."""
+    """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``ring`` is called.
+
+    An ObjectRef is used because Ray gives a task's CPU to other tasks while the task waits for a ref.
+    """
 
     def __init__(self, ref: ray.ObjectRef[Any], set_value: Callable[[], object]) -> None:
         self._ref = ref
@@ -398,12 +405,12 @@ class OwnRefs:
     def __init__(self) -> None:
         worker: Any = ray._private.worker.global_worker
         self._is_closed = False
-        #: One item for each thread that is using Ray's core.
+        #: One item for each thread that is using Ray's core worker. ``close`` waits for these threads.
         self._in_use: set[object] = set()
-        #: The refs without a value. Dropping a ref uses the core too, so only ``resolve`` does that.
+        #: The refs that have no value yet. Only ``resolve`` removes them, since dropping a ref uses the core worker.
         self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
         #: For each ref whose value is in the object store: the value's buffer, which keeps the store from evicting it,
-        #: and what the value refers to.
+        #: and the ``kept`` argument of ``resolve``.
         self._stored: dict[bytes, object] = {}
         self._releaser: threading.Thread | None = None
         self._core = worker.core_worker
@@ -449,7 +456,7 @@ class OwnRefs:
         """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
         use = object()
         try:
-            self._in_use.add(use)  # Before the flag is read; ``close`` sets the flag first.
+            self._in_use.add(use)  # Add before reading ``_is_closed``; ``close`` works in the opposite order.
             if self._is_closed:
                 raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
             key = ray.ObjectRef.from_random().binary()
@@ -504,7 +511,7 @@ class OwnRefs:
         return bytes(answer.SerializeToString())
 
     def _release_stored(self) -> None:
-        """Release each stored value once its ref is gone. Ray reports that only for refs of tasks, so this polls."""
+        """Release each stored value once its ref is gone. This polls: Ray has a callback only for refs of tasks."""
         lingering: deque[tuple[float, object]] = deque()
         while not self._is_closed:
             time.sleep(_POLL_S)
@@ -527,13 +534,13 @@ class OwnRefs:
 def own_refs() -> OwnRefs | None:
     """Return an ``OwnRefs``, after checking that it works. Return None if this version of Ray does not support it.
 
-    Without it: every ref comes from the gateway, and takes twice as long. A ref that nobody has read does not keep the
-    unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
+    If Ray's internals change: every ref comes from the gateway, and takes twice as long. A ref that nobody has read
+    does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
     """
     try:
         refs = OwnRefs()
         is_right = refs.ready(_TRIAL_S).future().result(_TRIAL_S) == _TRIAL_S
-    except Exception as error:  # On this Ray the names may mean something else.
+    except Exception as error:  # In this version of Ray, the private names may work differently.
         logger.info("all ObjectRefs come from the gateway: %r", error)
         return None
     return refs if is_right and before_disconnect(refs.close) else None
@@ -572,7 +579,7 @@ def records() -> Records:
     Raises ConfigurationError if this process is connected by Ray Client: it could read the records, but reach no
     member.
 
-    Without it: raise ConfigurationError. Ray Serve and Ray Jobs depend on the same store.
+    If Ray's internals change: raise ConfigurationError. Ray Serve and Ray Jobs depend on the same store.
     """
     if is_ray_client():
         raise ConfigurationError(
@@ -610,11 +617,11 @@ class _Attempt:
     def __init__(self, name: str, key: tuple[str, int] | None, code: CodeType | None) -> None:
         self.name = name
         #: Ray's task id and the number of the attempt, since a retry may run in the same worker. None until the main
-        #: thread has called.
+        #: thread has called ``WorkerTasks.of_caller``.
         self.key = key
         #: The code at the bottom of the main thread's stack.
         self.code = code
-        #: Set for a task that yields: while it is suspended, its frames are not on the stack though it has not ended.
+        #: The task's generator, if the task yields. A suspended generator is not on the stack, but has not ended.
         self.generator: ref[GeneratorType[Any, Any, Any]] | None = None
 
 
@@ -668,7 +675,7 @@ class WorkerTasks:
         """Return a ``RefBell``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
 
         Return None if the thread cannot free the CPU. As with ``ray.get``, only the thread that runs the task's
-        function can.
+        function can free it.
         """
         is_in_task = self._pid == os.getpid() and bottom_of_task(sys._getframe())[0] and self.of_caller()
         return self._own_refs.bell() if is_in_task and self._own_refs is not None else None
@@ -684,7 +691,7 @@ class WorkerTasks:
         with self._lock:
             attempt = self._attempt
             if attempt is not None and attempt.key is None and attempt.code is code:
-                attempt.key = key  # Another thread of this task called first.
+                attempt.key = key  # Another thread of this task has created the attempt, without a key.
             elif attempt is None or attempt.key != key:
                 attempt = self._attempt = _Attempt(f"{key[0]}.{key[1]}", key, code)
             if bottom is not None and attempt.generator is None and _yields(bottom):
@@ -710,7 +717,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def _is_rays_own(frame: FrameType) -> bool:
-    """Return whether Ray itself runs this frame, before or after a task."""
+    """Return whether ``frame`` runs Ray's own code, such as the code before or after a task's function."""
     return str(frame.f_globals.get("__name__")).startswith("ray.")
 
 

@@ -439,9 +439,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     and ``concoord.random()``), do no input or output, and its attributes, arguments and results can be pickled. Calls
     are executed one at a time, in the same order on every replica.
 
-    A handle among the arguments reaches a method as the object itself, and a replicated object in a result, also
-    ``self``, reaches the caller as its handle. An object without a name lives as long as another replicated object
-    refers to it.
+    If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
+    including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated
+    object refers to it.
 
     A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
     of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates an
@@ -492,16 +492,17 @@ def upgrade(
 
     The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
     ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
-    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine, and the new class gets
-    the answered calls that were kept for the object.
+    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
+    kept for the quarantined object (see ``resume``), they are executed with the new class.
 
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
 
     Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
     version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
-    happens when a worker with old code starts again. ``force=True`` upgrades and migrates in both cases, for example to
-    roll back. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
+    happens, for example, when a worker with old code restarts and repeats its upgrade. ``force=True`` upgrades and
+    migrates in both cases, for example to roll back. ``ensemble`` defaults to the ensemble named in the decorator of
+    ``cls``.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
     chosen = {}
@@ -561,15 +562,16 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
 
 
 def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
-    """Raise Quarantined if an upgrade that was answered with ``info`` has been rolled back since.
+    """Raise Quarantined if the upgrade whose reply was ``info`` has been rolled back since.
 
     An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before it proposes
-    another slot. So this asks for another slot, after which the upgrade is either safe or known to be rolled back.
+    another slot. So this function sends a no-op command to force another slot. After that slot the upgrade is either
+    safe, or known to be rolled back.
     """
     try:
         client.call(EndWait(0))  # No call has this number, so the command does nothing.
         version = client.call(Lookup("", info.object_id), readonly=True).version
-    except (Overloaded, QuorumLost, SessionExpired) as error:  # They would say that the upgrade was not executed.
+    except (Overloaded, QuorumLost, SessionExpired) as error:  # These would imply that the upgrade has not run.
         raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error
     if version < info.version:
         raise Quarantined(

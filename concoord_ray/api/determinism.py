@@ -8,10 +8,10 @@ of the user's functions that they use, and looks up in a table of rules what eac
 that contain memory addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set,
 changes of globals. Printing and logging are allowed, since they change no state.
 
-A false alarm is worse than a miss, since replicas compare their states as well (``pickling.digest``). So the check
-resolves names (globals, imports, and attributes of modules, classes and ``self``), but hardly tracks the flow of data.
-It does not read ``@readonly`` methods, which run on one replica only, nor methods that run in the caller's process, nor
-installed packages other than the class's own.
+A false alarm is worse than a miss, because replicas also detect divergence by comparing their states
+(``pickling.digest``). So the check resolves names (globals, imports, and attributes of modules, classes and ``self``),
+but hardly tracks the flow of data. It does not read ``@readonly`` methods, which run on one replica only, nor methods
+that run in the caller's process, nor installed packages other than the class's own.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ from concoord_ray.runtime.methods import functions, guard_of, static
 
 logger = logging.getLogger(__name__)
 
-#: The treatment of findings: refuse certain errors and warn of the rest; warn of all; or do not check.
+#: What ``check`` does: "refuse" raises for definite errors and warns of possible ones, "warn" warns of both, and
+#: "ignore" skips the check.
 Determinism = Literal["refuse", "warn", "ignore"]
 
 #: This package's own classes are checked by its tests, not in every process that imports them.
@@ -91,7 +92,7 @@ class Rule(NamedTuple):
     instead: str
     #: The names that break the rule, written as "module: name name; module.Class: name".
     names: str = ""
-    #: Whether replicas certainly differ; otherwise it is only a warning.
+    #: Whether such code is sure to make replicas differ. If False, the finding is only a warning.
     is_sure: bool = True
     #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
     can_run: bool = True
@@ -202,7 +203,7 @@ def _is_code(obj: Any) -> bool:
 class Finding(NamedTuple):
     """One line of code that makes replicas differ, or may do so."""
 
-    #: The method that reaches this line, as "Class.method".
+    #: The method that contains this line, or reaches it through other functions, as "Class.method".
     method: str
     file: str
     line: int
@@ -216,7 +217,10 @@ class Finding(NamedTuple):
 
 
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
-    """Return the nondeterministic lines in a class's constructor, ``@when`` conditions and methods that use the log."""
+    """Return the nondeterministic lines in a class's constructor, methods and ``@when`` conditions.
+
+    ``@readonly`` methods and methods that run in the caller's process are skipped.
+    """
     scan = _Scan(cls)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
         try:
@@ -252,7 +256,7 @@ class _Scan:
             self.read(member, self._cls)
 
     def note(self, file: str, line: int, what: str, rule: Rule, attribute: str | None = None) -> None:
-        """Add a finding. With an ``attribute``, it is reported only if that attribute is always a set."""
+        """Add a finding. If ``attribute`` is given, the finding is reported only if that attribute is always a set."""
         self.found.setdefault((file, line, what), (Finding(self.method, file, line, what, rule), attribute))
 
     def is_users(self, function: FunctionType) -> bool:
@@ -323,9 +327,9 @@ def _effect(step: dis.Instruction, *, jump: bool = False) -> int:
 class _Function:
     """Checks the bytecode of one function from start to end, simulating the interpreter's stack with ``_Value``s.
 
-    At a call the stack holds the callee and its arguments, above those of the calls around it. An instruction without a
-    branch in ``_result`` only changes the height of the stack, as ``dis`` reports it. So the new instructions of a
-    later Python do no harm.
+    At a call, the top of the stack holds the callee and its arguments; those of enclosing calls are below. An
+    instruction that ``_result`` does not handle only changes the height of the stack, as ``dis`` reports it. So the new
+    instructions of a later Python do no harm.
     """
 
     def __init__(self, scan: _Scan, code: CodeType, names: Mapping[str, Any], known: dict[str, _Value]) -> None:
@@ -347,7 +351,7 @@ class _Function:
         heights: dict[int, int] = {}
         for at, step in enumerate(self._steps):
             self._at = at
-            del stack[heights.get(step.offset, len(stack)) :]  # Another branch of the same expression.
+            del stack[heights.get(step.offset, len(stack)) :]  # Drop what the previous branch has pushed.
             if step.opcode in dis.hasjrel or step.opcode in dis.hasjabs:
                 heights.setdefault(step.argval, len(stack) + _effect(step, jump=True))
             result, effect = self._result(step), _effect(step)
@@ -421,7 +425,7 @@ class _Function:
         return _Value(name, obj)
 
     def _attribute(self, of: _Value, name: str) -> _Value:
-        """Return what is known of an attribute. If it is a function, method or property, check its code too."""
+        """Return the ``_Value`` of the attribute ``name`` of ``of``. If it is a function or property, check it too."""
         if isinstance(of.obj, ModuleType):
             is_lazy = of.obj.__name__ in _LAZY
             return self._use(name, getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name))
@@ -436,7 +440,7 @@ class _Function:
             cls = this.cls or object
             mro = tuple(itertools.dropwhile(lambda base: base is not after.obj, cls.__mro__))[1:]
         member, attribute = static(mro, name)[1], f"{cls.__qualname__}.{name}"
-        if _is_code(member) and attribute not in self._scan.are_sets:  # An object may have set it to something else.
+        if _is_code(member) and attribute not in self._scan.are_sets:  # An assigned attribute may hide the member.
             value = self._use(name, member, cls)
             if callable(member) or isinstance(member, classmethod):
                 return value
@@ -460,7 +464,7 @@ class _Function:
             self._order(arg)
         elif obj is super:
             return callee
-        if not isinstance(obj, type):  # A user's coroutine is read too, so its own awaits are found.
+        if not isinstance(obj, type):  # Awaiting a user's coroutine is allowed: its own code is checked instead.
             is_read = any(inspect.iscoroutinefunction(each) and self._scan.is_users(each) for each in functions(obj))
             return _Value(cls=CoroutineType) if is_read else _BLANK
         for name in ("__new__", "__init__"):

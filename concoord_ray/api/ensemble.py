@@ -79,7 +79,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _LOOK_AGAIN_S = 0.1
-#: After waiting this long for a leader, ``init`` logs the reason.
+#: After waiting this long for a leader, ``init`` logs why there is none.
 _LEADERLESS_S = 10.0
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -171,17 +171,18 @@ def init(
     nodes of a majority of the acceptors, and of one replica, must stay up.
 
     ``archive`` is a URL (``s3://bucket/prefix``, ``gs://``, ``az://`` or ``file://``) under which the state outlives
-    the cluster. The log gets there within two seconds, and a start on an empty cluster continues from it. If the last
-    owner did not end in order, the start waits until that has been silent for ``archive_takeover_s``, and warns of what
-    may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive cannot be read. If another cluster runs
-    the ensemble, this cluster becomes its guest: it calls the members there, and takes over when they end.
+    the cluster. The log is uploaded within two seconds, and a start on an empty cluster continues from the archive. If
+    the run that last wrote to the archive did not shut down cleanly, ``init`` waits until that run has been silent for
+    ``archive_takeover_s``, and warns of what may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive
+    cannot be read. If another cluster runs the ensemble, this cluster becomes its guest: its clients call the other
+    cluster's members, and it takes over when that cluster's run ends.
 
     Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
     there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
     syntax; among the matching nodes, those that are not spot instances and have no GPUs are preferred.
     ``failure_domain`` names a node label, such as the zone; members are spread over its values too. Members run in the
-    cluster's environment plus the ``runtime_env`` given here, not in the ``runtime_env`` of the calling job.
-    Under an autoscaler, members stay on the head node so that they keep no worker alive. They spread there only with
+    cluster's environment plus the ``runtime_env`` given here, not in the ``runtime_env`` of the calling job. Under an
+    autoscaler, members stay on the head node so that they keep no worker alive. They spread to worker nodes only with
     ``STRICT_SPREAD``, a ``label_selector`` or a ``failure_domain``, or if Ray's GCS is fault-tolerant.
 
     ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the log messages
@@ -221,7 +222,8 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
 def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
-    If that run turns out to have given up its archive, remove it and return None.
+    If the run has an archive and has already stopped serving for good, for example because it has released the archive
+    or was fenced, stop the run and return None.
     """
     plan, is_ours = _find_or_propose(name, config, given, until_s)
     if plan.config.archive:
@@ -255,7 +257,11 @@ def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) 
 
 
 def _join(plan: Plan, until_s: float, *, is_ours: bool) -> None:
-    """Start what a guest lacks. The process that has registered it waits until it is ready to take over."""
+    """Start the liaison of the guest run ``plan``, unless it is running.
+
+    If this process has registered the guest (``is_ours``), also wait until the guest is ready to take over from its
+    host. If that fails, remove the guest.
+    """
     if not is_ours:
         start_liaison(plan)
         return
@@ -275,7 +281,7 @@ def _build_from_archive(plan: Plan, until_s: float) -> None:
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
-    """Wait until the leader answers, even if this process has a session already. Log the reason for a long wait."""
+    """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
     client, logged = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
     faults: dict[actors.Key, str] = {}
     while True:
@@ -311,7 +317,7 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
         try:
             run = _next_run(name, config, given, until_s)
         except ownership.OwnedElsewhere as owned:
-            if records.find_record(name) != held:  # Those members may be this cluster's own.
+            if records.find_record(name) != held:  # The owner may be a run that this cluster has just started.
                 continue
             await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
             of_guest = ownership.inherited(replace(config, archive=owned.archive), given, owned.link)
@@ -322,7 +328,10 @@ def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_
 
 
 def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Run | None:
-    """Return the run to start: from the nodes' disks, else from the archive, else empty. None means: look again."""
+    """Return the run to start. Its state comes from the nodes' disks, else from the archive; otherwise it is empty.
+
+    Return None if nodes that may have data have joined meanwhile. The caller must then try again.
+    """
     size, chain = Size(config.acceptors, config.replicas), Chain(config.archive, name)
     if is_cluster_ending(config):
         raise ConfigurationError(
@@ -342,7 +351,7 @@ def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: floa
                 f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
                 f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
             )
-        if run.plan.config.archive != config.archive:  # The disks name an archive, which may have gone on without them.
+        if run.plan.config.archive != config.archive:  # The run on disk has another archive, which may be ahead of it.
             return _next_run(name, run.plan.config, given, until_s)
         return run if last is None else replace(run, plan=replace(run.plan, after_link=last.number))
     if lacks_nodes:  # The nodes that are still to come may have data.
@@ -381,9 +390,10 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     Its state is lost, unless it has ``storage`` or an ``archive``: then ``init`` starts it again as it was. To remove
     the state, delete ``<storage>/<name>`` on every node, and ``<archive>/<name>``.
 
-    With an archive, this returns when the archive has the whole state, and is free for another cluster. If that cannot
-    be done within ``timeout_s``, it raises ArchiveUnavailable or QuorumLost, and nothing is lost; it is safe to repeat.
-    ``force=True`` stops the ensemble even then, **which loses what the archive lacks**.
+    With an archive, ``shutdown`` returns once the archive has the whole state and has been released for another
+    cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
+    is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
+    lacks**.
     """
     if not ray.is_initialized():
         return
@@ -403,7 +413,7 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
 
 
 def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
-    """Wait until the archive has all that was acknowledged before this call, to any process. Safe to repeat.
+    """Wait until the archive has every call that was acknowledged to any process before now. Safe to repeat.
 
     That takes a second or two. Raises ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if
     the ensemble has no archive; OutcomeUnknown if it is stopped meanwhile.
@@ -464,8 +474,8 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
     """Return who holds what in the ensemble, since when, and who waits for it: one cheap read over all objects.
 
-    Objects with the most waiting calls come first. ``limit`` bounds the objects, and the holders and waiters of each;
-    the total numbers are always included. Linearizable, safe to retry.
+    Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
+    holders and ``limit`` waiters; the total numbers are always included. Linearizable, safe to retry.
     """
     return decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
 
@@ -555,7 +565,7 @@ def or_default(name: str | None = None) -> str:
 
 
 def _find_job_default() -> str | None:
-    """Return the default ensemble that the pytest fixtures have set for this Ray job. It changes between tests."""
+    """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
     return records.find_job_default(ray.get_runtime_context().get_job_id())
 
 
@@ -572,7 +582,7 @@ def name_prefix(namespace: Any) -> str:
 
 
 def full_name(name: Any, namespace: Any) -> str:
-    """Return an object's name with the prefix "namespace/", unless it has that already. Raises ConfigurationError."""
+    """Return an object's name with the prefix "namespace/", which is added if missing. Raises ConfigurationError."""
     prefix = name_prefix(namespace)
     return prefix + checked_object_name(name).removeprefix(prefix)
 

@@ -46,7 +46,7 @@ R = TypeVar("R")
 #: A plain int, because ``&`` on an IntFlag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
 
-#: The attributes of a handle itself.
+#: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
 _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"})
 
 
@@ -94,7 +94,7 @@ class Method(Generic[P, R]):
         return f"<method {self._name} of {self._handle!r}>"
 
     def __get__(self, instance: object, owner: type | None = None) -> Self:
-        """Return this method. Only there so that ``help`` recognizes it as a method."""
+        """Return ``self``. ``__get__`` is defined only so that ``help`` recognizes this object as a method."""
         return self
 
     @property
@@ -120,10 +120,10 @@ class Method(Generic[P, R]):
         """Return this method with a timeout or an idempotency key. An option that is None keeps its present value.
 
         **With an** ``idempotency_key``, such as "order-17", a call counts once. The first call with that key on this
-        object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe.
-        A key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
-        IdempotencyError if its key was used for another method or other arguments. For a method that waits or takes
-        something, such as ``acquire``, ``options`` itself raises IdempotencyError.
+        object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe. A
+        key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
+        IdempotencyError if its key was used for another method or other arguments. For a method that can wait or that
+        acquires something, such as ``acquire``, ``options`` itself raises IdempotencyError.
 
         **With a** ``timeout``, a call that has no reply after so many seconds is cancelled.
 
@@ -131,14 +131,15 @@ class Method(Generic[P, R]):
         unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
         by then; use its own argument, ``wait(timeout=...)``, which takes the lock again.
 
-        If there is no confirmation within ``cancel_timeout_s``, because there is no leader or a slow method delays it,
-        OutcomeUnknown is raised: the call may have been executed, or may still be. The error names the slow method.
+        If the cancellation is not confirmed within ``cancel_timeout_s``, because there is no leader or a slow method is
+        executing, OutcomeUnknown is raised: the call may have been executed, or may still be. The error names the slow
+        method.
 
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
         effect on a call that is merely slow.
 
-        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string. Ray's
-        own options are accepted, or refused with what to write instead (ConfigurationError).
+        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string. Each
+        of Ray's own options is either ignored, or raises a ConfigurationError that says what to write instead.
         """
         if ray_options:
             check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
@@ -223,7 +224,10 @@ class Method(Generic[P, R]):
         return start_for_ref(attachment, call, values, used)
 
     def _key_of_values(self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]) -> CallKey:
-        """Return the key of a call once its refs have ``values``. A task that is run again has other refs."""
+        """Return the ``CallKey`` of a call, with each ``Placeholder`` argument replaced by its item of ``values``.
+
+        The fingerprint covers the values and not their ObjectRefs, because a retried Ray task passes different refs.
+        """
 
         def fill(argument: Any) -> Any:
             return values[argument.position] if isinstance(argument, Placeholder) else argument
@@ -258,7 +262,7 @@ class Method(Generic[P, R]):
 
 
 class _GivingBack(Method[P, R]):
-    """A method that releases something: if its caller is interrupted, the call is made all the same."""
+    """A method that gives something back, such as ``release``. The call is sent even if its caller is interrupted."""
 
     __slots__ = ()
     __doc__ = _Doc(__doc__)
@@ -279,7 +283,7 @@ class _GivingBack(Method[P, R]):
 
     def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
-        with contextlib.suppress(Exception):  # If the first error was no interrupt, it may occur here again.
+        with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
             client = self._handle.concoord_attachment().client
             if call is None and not _refs(args, kwargs):
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
@@ -298,9 +302,9 @@ class _Iter(Method[..., Any]):
 
 
 class _ByReceipt(Method[..., Any]):
-    """A work queue's method that takes a delivery. Only the receipt is sent.
+    """A ``WorkQueue`` method with a ``Delivery`` argument. Only the delivery's receipt is sent.
 
-    The item may be large, or its consumer may have changed it so that it cannot be pickled.
+    The delivery's item is left out: it may be large, or its consumer may have changed it so that it cannot be pickled.
     """
 
     __slots__ = ()
@@ -324,7 +328,8 @@ class _GivingBackByReceipt(_ByReceipt, _GivingBack[..., Any]):
 
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
     info = handle.concoord_info()
-    if name in ("ack", "nack", "extend") and info.class_name == "WorkQueue" and not info.about.module:  # No user's.
+    # Only this package's classes have no ``about.module``, so a user's class called WorkQueue does not match.
+    if name in ("ack", "nack", "extend") and info.class_name == "WorkQueue" and not info.about.module:
         return (_GivingBackByReceipt if flags & MethodFlag.GIVES_BACK else _ByReceipt)(handle, name, flags)
     kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
     return kind(handle, name, flags)
@@ -424,7 +429,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return self._ensemble, self._info.object_id
 
     def concoord_info(self) -> ObjectInfo:
-        """Return what this handle knows about its object."""
+        """Return this handle's cached ``ObjectInfo``: its object's id, name, class and methods."""
         return self._info
 
     def concoord_update(self, info: ObjectInfo) -> None:
@@ -433,7 +438,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
             self.concoord_become(Handle(self._ensemble_name, self._ensemble, info, self._lifeline))
 
     def concoord_become(self, other: Handle[Any]) -> None:
-        """Make this handle equal to another, with the same methods and operators."""
+        """Point this handle at the object of ``other``, and give it the methods and operators of ``other``."""
         before, self._info, self._lifeline = self._info, other._info, other._lifeline
         self._ensemble_name, self._ensemble = other._ensemble_name, other._ensemble
         for name in before.methods:
@@ -488,7 +493,8 @@ _names: dict[str, str] = {}
 def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[Any]:
     """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive.
 
-    A result that was read from an ObjectRef comes with a ``token``, which keeps the object alive until the handle does.
+    A result that was read from an ObjectRef comes with a ``token`` (see ``Lifeline``). The token keeps the object alive
+    until the log has recorded that this process has a handle of the object.
     """
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
@@ -502,7 +508,7 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         lifeline.hold(known[0], at_once=True)
-    elif name:  # Connect on a thread: that calls Ray, which may be unpickling this handle on its event loop.
+    elif name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
         threading.Thread(target=_attach_and_hold, args=(lifeline, name, ensemble), daemon=True).start()
     return Handle(name, ensemble, info, lifeline)
 
@@ -523,7 +529,7 @@ _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
 @functools.cache
 def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
-    """Return a handle class with these operators, since Python looks them up on the class."""
+    """Return a subclass of ``Handle`` with these operators. Python looks operators up only on the class."""
 
     def make(name: str) -> property:
         return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
@@ -538,7 +544,7 @@ def resolved(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, 
 
 
 async def resolved_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Do the same as ``resolved``, for asyncio."""
+    """Await any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
     refs = _refs(args, kwargs)
     return _filled({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
 

@@ -21,7 +21,7 @@ class _ModuleHandle(NamedTuple):
     module: ModuleType
     #: Creates the handle's object again.
     create: Callable[[], Any]
-    #: Whether the module has named the ensemble, instead of using the default one.
+    #: Whether the object was created with an explicit ``ensemble=`` option, instead of in the default ensemble.
     names_ensemble: bool
 
 
@@ -50,9 +50,9 @@ def remember(handle: Handle[Any], module: ModuleType, create: Callable[[], Any],
 
 @contextlib.contextmanager
 def created_again(*, in_every_ensemble: bool) -> Iterator[None]:
-    """Create the objects of the modules' handles again, and point the handles at these objects within the block.
+    """Create the object of each handle given to ``remember`` again, and point the handle at it within the block.
 
-    Without ``in_every_ensemble``, a handle is left alone if its module has named the ensemble.
+    Unless ``in_every_ensemble`` is set, handles that were created with an explicit ``ensemble=`` are left alone.
     """
     with contextlib.ExitStack() as undo:
         for each in _handles.copy().values():

@@ -1,6 +1,6 @@
 """Check the options and methods of a class that was written as a Ray actor. An error says what to write instead.
 
-``docs/from-ray.md`` has the table.
+``docs/from-ray.md`` has a table of Ray's features and what to write instead.
 """
 
 from __future__ import annotations

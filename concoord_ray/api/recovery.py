@@ -4,9 +4,9 @@
 is first written to a rescue file. Every later error names that file, and until the new ensemble runs, the ``Plan``
 records of both ensembles name it too (``Plan.rescued``).
 
-The new ensemble takes the name directly from the old one. Until the first view is decided, only the recovery can start
-its members, and callers of ``init`` wait. After an interruption the name stays taken, so that no empty ensemble begins
-in its place; the next ``recover`` continues from the file.
+The ensemble's name in Ray's GCS passes directly from the old ensemble to the new one. Until the first view is decided,
+only the recovery can start its members, and callers of ``init`` wait. After an interruption the name stays taken, so
+that no empty ensemble begins in its place; the next ``recover`` continues from the file.
 """
 
 from __future__ import annotations
@@ -73,9 +73,9 @@ _FILE_NAME = "state"
 #: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
 _PATIENCE_ELECTIONS = 3
 _LOOK_AGAIN_S = 0.1
-#: An archive that reports no lag may still lack this much, given that clocks differ a little.
+#: Margin that is added to the lag that an archive reports, because clocks differ a little.
 _ARCHIVE_LAG_S = 5.0
-#: How long a recovery waits for the archive to have the last calls of the ensemble that it replaces.
+#: How long a recovery waits for the old ensemble to flush its last calls to the archive.
 _LAST_FLUSH_S = 20.0
 
 
@@ -99,7 +99,8 @@ def backup(
     """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
 
     A URL names one object, as in ``s3://team/monday``, in any store that ``archive=`` takes. ``progress`` is called
-    with what is being done, how much of that is done, and the total, which is 0 while it is unknown.
+    with three arguments: a description of the current step, the amount done, and the step's total, which is 0 while it
+    is unknown.
 
     The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
     include. The file is written completely or not at all, and has a checksum. Safe to repeat.
@@ -146,13 +147,13 @@ def recover(
 ) -> Ensemble:
     """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
 
-    ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. With ``at`` the
-    state is that of a moment in the archive, which is the ensemble's own unless there is a ``source``. A time without a
-    zone is local time.
+    ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. ``at`` selects
+    the state at that time from an archive: from ``source`` if it is given, and otherwise from the ensemble's own
+    archive. A time without a zone is local time.
 
-    With neither, the state is the most advanced one in a replica's memory, on any node's disk, or in the archive. After
-    a ``shutdown``, or on a new cluster, give ``storage=`` so that the disks are found. One disk has everything after an
-    orderly stop, and all but the last seconds after a crash.
+    Without ``source`` and ``at``, the state is the most advanced one in a replica's memory, on any node's disk, or in
+    the archive. After a ``shutdown``, or on a new cluster, give ``storage=`` so that the disks are found. One disk has
+    everything after an orderly stop, and all but the last seconds after a crash.
 
     **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
     ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
@@ -161,8 +162,8 @@ def recover(
     archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only read.
     ``progress`` is as for ``backup``.
 
-    Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` takes even
-    a healthy ensemble back; the warning then says how many slots it loses. Raises StorageError, before anything is
+    Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
+    even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
     stopped, if the source is damaged or cannot be read.
 
     If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
@@ -223,16 +224,17 @@ def restore(
     timeout_s: float = 120.0,
     progress: OnProgress = unobserved,
 ) -> Handle[Any]:
-    """Bring back the object called ``name`` as it was at the time ``at``, beside the running ones. Return its handle.
+    """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
 
-    The copy is a new object called ``to``, by default ``name`` again. Nothing is held in it, no call waits in it, and
-    timers that have come due since then fire now. Objects that shared state with it are copied with it, without names.
-    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``.
-    A replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+    The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
+    have come due since ``at`` fire now. Objects that shared state with it are copied with it, without names. The state
+    comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A replica needs
+    memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
 
     Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
-    Raises Quarantined if the object was quarantined then. It also does if the copy cannot be loaded; the copy then
-    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if it is larger than ``max_frame_bytes``.
+    Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
+    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if the copy is larger than
+    ``max_frame_bytes``.
     """
     check_has_members("restore()")
     until_s, wall_ns = time.monotonic() + timeout_s, checked_time(at)
@@ -257,7 +259,7 @@ def restore(
 
 
 def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Reinstate:
-    """Return the command that adds the object ``name`` of a snapshot as ``to``."""
+    """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
     machine = unloaded(saved)
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
@@ -285,7 +287,7 @@ def _archive_last_calls(name: str) -> None:
 
 
 def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
-    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from saved state."""
+    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from ``saved``."""
     detach(plan.name)
     if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), plan)
@@ -352,7 +354,11 @@ def _own_archive(name: str, archive: str) -> str:
 def _earlier_state(
     name: str, healthy: Plan | None, source: str | Path, wall_ns: int | None, progress: OnProgress, *, force: bool
 ) -> _RecoveredState:
-    """Return the state in a source. Raises ConfigurationError if it would replace a ``healthy`` run, unless forced."""
+    """Return the state in ``source`` at the time ``wall_ns``, or its latest state if that is None.
+
+    ``healthy`` is the plan of the running ensemble if that needs no recovery. In that case, raises ConfigurationError
+    unless ``force`` is set.
+    """
     checked_source(source)
     if healthy is not None:
         if not force:
@@ -372,9 +378,11 @@ def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnPr
 def _archive_if_further(
     name: str, archive: str, last: _RecoveredState, generation: int, progress: OnProgress
 ) -> _RecoveredState:
-    """Return the archive's state in place of ``last`` if it has more. The recovery will replace what it has.
+    """Return the archive's state if it is more advanced than ``last``, and otherwise ``last``.
 
-    ``generation`` is that of ``last``. Of two different ensembles, the one with the higher generation is the later.
+    The recovered state will supersede the archive's, so the recovery must not start from an older state. If both states
+    are of the same ensemble, the one with more slots wins. If they are of different ensembles, the archive wins if the
+    run that wrote its last link has a generation of at least ``generation``, which is the generation of ``last``.
     """
     link = Chain(archive, name).last()
     if link is None or link.next_slot == NO_STATE:
@@ -385,7 +393,10 @@ def _archive_if_further(
 
 
 def _flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
-    """If a source is the running ensemble's archive and may still lack the time to restore, wait until it has it."""
+    """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
+
+    A ``wall_ns`` of None stands for the latest state.
+    """
     if plan.config.archive and checked_source(source) in (plan.config.archive, f"{plan.config.archive}/{plan.name}"):
         lag_s = (status(plan.name).archive_lag_s or 0.0) + _ARCHIVE_LAG_S
         if wall_ns is None or wall_ns / 1e9 > time.time() - lag_s:
@@ -395,7 +406,8 @@ def _flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> Non
 def _is_healthy(plan: Plan) -> bool:
     """Return whether a run has a majority and a leader, or gets them soon. A run that is being stopped is not healthy.
 
-    One look is not enough: during an election, or if a member answers late, a sound ensemble looks like a lost one.
+    The status is polled for a few election timeouts, because a healthy ensemble looks lost during an election, or if a
+    member answers late.
     """
     if records.find_record(plan.name).is_ending:
         return False
@@ -408,7 +420,7 @@ def _is_healthy(plan: Plan) -> bool:
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:
-    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond saved state."""
+    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond ``saved``."""
     reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
     if reached == 0:
         return ""
@@ -455,7 +467,7 @@ def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
 
 
 def _rescued_states(old: Plan) -> list[_RecoveredState]:
-    """Return the state that an interrupted recovery has kept, if there is one."""
+    """Return a list with the state in the rescue file of an interrupted recovery; empty if there is none."""
     if old.rescued is None:
         return []
     if not Path(old.rescued.path).is_file():

@@ -46,9 +46,9 @@ class MultiLock(ContextManager):
     created if it does not exist. Looking up a name is a blocking call to the ensemble.
 
     A MultiLock waits while anybody holds one of its locks, and others wait while it holds them. It takes no lock until
-    all are free, so there is no deadlock, in whichever order processes name their locks. While it waits it blocks
-    nobody, so it may wait long if the locks are in constant use. All locks have the same fencing token. It is not
-    re-entrant, and raises RuntimeError if the caller already holds one of the RLocks.
+    all are free, so there is no deadlock, in whichever order processes name their locks. While it waits, others can
+    still acquire the single locks, so it may wait long if the locks are in constant use. All locks have the same
+    fencing token. A MultiLock is not re-entrant, and raises RuntimeError if the caller already holds one of the RLocks.
 
     Methods are called like those of a handle: ``acquire()``, ``await acquire.aio()``, ``acquire.remote()``.
     """

@@ -1,4 +1,4 @@
-"""Read saved state from wherever a user says that it is, and write backups.
+"""Read saved state from a source that the user names, and write backups.
 
 A **source** is a backup's file or URL, the directory of one replica, or the URL of an archive.
 """
@@ -31,22 +31,22 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import header
 
-#: A time counts as the future only beyond this, because the clocks of machines differ a little.
+#: ``at=`` is refused only if it is more than this far in the future, because the clocks of machines differ a little.
 _FUTURE_S = 5.0
 
 
 class SourceState(NamedTuple):
-    """The state in a source."""
+    """The result of ``read_source``: the saved state of a backup, replica directory or archive, and its origin."""
 
     saved: SavedState
-    #: What the source is, for messages.
+    #: A description of the source for messages, such as "the backup s3://team/monday".
     origin: str
-    #: For an archive, its last owner, which may have come after this state.
+    #: For an archive, the last run that has owned it. That run may be later than the one that wrote ``saved``.
     owner: RunInfo | None = None
 
 
 def checked_source(source: str | Path) -> str | Path:
-    """Return a source's URL or path. Raises ConfigurationError if it cannot be one. A URL is not looked up yet."""
+    """Return ``source`` as a URL or a ``Path``. Raises ConfigurationError if it is invalid. No URL is accessed."""
     if is_url(source):
         return checked_url(source, "source")
     if not isinstance(source, (str, Path)):
@@ -63,7 +63,7 @@ def checked_source(source: str | Path) -> str | Path:
 
 
 def checked_time(at: datetime | None) -> int | None:
-    """Return ``at`` as wall time. Without a time zone it is local time. Raises ConfigurationError."""
+    """Return ``at`` in nanoseconds since 1970. Without a time zone it is local time. Raises ConfigurationError."""
     if at is None:
         return None
     if not isinstance(at, datetime):
@@ -75,7 +75,9 @@ def checked_time(at: datetime | None) -> int | None:
 
 
 def read_source(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
-    """Return the state in a source: as it was at a wall time, or else the latest. ``name`` is the ensemble's.
+    """Return the state in ``source`` at the time ``wall_ns``, or its latest state if ``wall_ns`` is None.
+
+    ``name`` is the name of the ensemble to look for in an archive.
 
     Raises ConfigurationError if there is no such state, and StorageError if it is damaged or cannot be read.
     """
@@ -99,8 +101,9 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
 def _find_at_url(url: str, name: str) -> tuple[Chain, ChainLink] | Callable[[], bytes]:
     """Return the archive at a URL with its last link, or a function that downloads the backup there.
 
-    The URL of an archive is what ``archive=`` was, or that and the name of an ensemble. A store may refuse to show the
-    places where nothing is, so its errors count only if nothing is found.
+    An archive's URL is the value that was given as ``archive=``, optionally followed by "/" and the name of an
+    ensemble. A store may deny access to a path that does not exist, so its errors are raised only if neither an archive
+    nor a backup is found.
     """
     parent, key = _split(url)
     errors = []
@@ -126,7 +129,7 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, ChainLink] | Callable[[], 
 
 
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:
-    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if it cannot be written there."""
+    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable."""
     if not is_url(target):
         return partial(_write_file, checked_target(target))
     parent, key = _split(checked_url(target, "path"))

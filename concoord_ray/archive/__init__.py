@@ -6,14 +6,16 @@ log, names the newest snapshot, and is its owner's sign of life. The models are 
 - A1. Links are written only by put-if-absent, each under the number after the last. So the chain has no forks.
 - A2. A run writes links only after its own claim, and only while the last link is its own and is no release. A run
   that finds another run's link is **fenced**: it stops serving for good.
-- A3. A claim follows the very link whose state the new run has restored. It fails if the owner has written since.
+- A3. A claim is written directly after the link whose state the new run has restored. So the claim fails if the old
+  owner has written another link since.
 - A4. A release has a snapshot of all that the run will ever execute, because the run has entered its last view.
-- A5. A snapshot is uploaded before a link names it. That snapshot, and the links from its ``first_link`` on, restore
-  the state of the link.
+- A5. A snapshot is uploaded before a link names it. A link's state is restored from the snapshot that it names, and the
+  log in the links from that snapshot's ``first_link`` on.
 - A6. Retention deletes snapshots before links. After a put, the writer checks that the previous link's snapshot is
-  still there. Otherwise a writer that was paused for long could take a deleted number for the end of the chain.
-- A7. Calls never wait for the archive. The log is kept for it up to a limit; beyond that, the chain goes on from a new
-  snapshot, and has a **gap**.
+  still there. Otherwise a writer that was paused for long could put a link under a number that retention has freed, and
+  mistake that link for the end of the chain.
+- A7. Calls never wait for the archive. Replicas keep the log that is not uploaded yet, up to a limit. Beyond that
+  limit, the chain goes on from a new snapshot, and has a **gap**.
 - A8. If the archive is deleted, its owner writes it again. But if another run has begun a new chain first, the owner
   deletes the link that it has put into that chain, and is fenced.
 

@@ -1,8 +1,9 @@
 """Hand the ensemble's secret to another cluster, through the bucket, without making it readable there.
 
-The guest writes a fresh public key, and the owner answers with the secret, sealed to that key (HPKE, RFC 9180). So the
-guest proves that it may write to the archive, which is enough to run code on the members anyway. The answer is in the
-bucket too, so nobody on the network can pass for the owner. A request names one run, and no later run answers it.
+The guest writes a fresh public key, and the owner answers with the secret, sealed to that key (HPKE, RFC 9180). By its
+request the guest proves that it has write access to the archive. That access already suffices to run code on the
+members. The answer is in the bucket too, so nobody on the network can impersonate the owner. A request names one run,
+and no later run answers it.
 
 There is one object for requests and one for answers, so the owner polls with a single read. Guests that ask at the same
 time replace each other's requests, and ask again.
@@ -71,7 +72,7 @@ class Doorkeeper:
         self._handled: bytes | None = None
 
     def answer(self) -> bool:
-        """Answer a new request, and return whether there was one. Raises ArchiveUnavailable."""
+        """Answer a new request for this run's secret, and return whether there was one. Raises ArchiveUnavailable."""
         found = self._bucket.get(_REQUEST)
         if found is None or found == self._handled:
             return False

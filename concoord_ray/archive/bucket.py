@@ -27,7 +27,7 @@ _FILE = "file://"
 _PART_BYTES = 16 << 20
 #: Few retries, so that a failure is soon reported. The callers try again.
 _RETRY: Any = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
-#: A user and a password, or a query.
+#: Matches a URL that may contain credentials: one with a user and a password, or with a query.
 _CREDENTIALS = re.compile(r"^[^/]*:.*@|\?")
 
 
@@ -37,7 +37,7 @@ def is_url(text: object) -> bool:
 
 
 def checked_url(url: object, setting: str = "archive") -> str:
-    """Return the URL without a final slash. Raises ConfigurationError if it is of no object store that is supported."""
+    """Return the URL without a final slash. Raises ConfigurationError unless it names a supported object store."""
     scheme, _, rest = url.partition("://") if isinstance(url, str) else ("", "", "")
     if scheme != "file" and _CREDENTIALS.search(rest):
         raise ConfigurationError(
@@ -53,7 +53,10 @@ def checked_url(url: object, setting: str = "archive") -> str:
 
 
 def _reason_of(error: Exception) -> str:
-    """Return what went wrong, for logs. The rest of a store's answer may quote the request's token or signature."""
+    """Return a short description of ``error`` for logs.
+
+    Most of the store's response is left out, because it may quote the request's token or signature.
+    """
     text, *body = re.split(r"<\?xml|<Error", str(error).partition("Debug source:")[0], maxsplit=1)
     told = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
     return " ".join(f"{text} {': '.join(told)}".split()).rstrip(".")
@@ -105,7 +108,7 @@ class Bucket:
         return sorted(path.rpartition("/")[2] for path in paths)
 
     def put(self, key: str, pieces: Sequence[bytes]) -> None:
-        """Write an object whole or not at all, in place of any of that name."""
+        """Write an object atomically, replacing any existing object with this key."""
         is_large = sum(map(len, pieces)) > _PART_BYTES
         with self._request("write", key) as store:
             content = iter(pieces) if is_large else b"".join(pieces)
@@ -140,7 +143,10 @@ class Bucket:
 
     @contextmanager
     def _request(self, verb: str, key: str) -> Iterator[ObjectStore]:
-        """Give the store for one request. Only a missing object or directory raises FileNotFoundError."""
+        """Yield the store for one request, and turn the request's errors into ArchiveUnavailable.
+
+        FileNotFoundError passes through, but only for a missing object or directory.
+        """
         if self._store is None and find_spec("obstore") is None:
             raise ConfigurationError(
                 f"{self.url} needs the package obstore, on every node: pip install 'concoord_ray[archive]'."

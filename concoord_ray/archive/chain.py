@@ -42,7 +42,7 @@ _UNDO = "Put it back, or go back to a time before it with concoord.recover(sourc
 
 
 class ChainEnd(NamedTuple):
-    """The last link, and whether the snapshot that it names is there."""
+    """The last link, and whether the snapshot that it names exists in the bucket."""
 
     link: ChainLink
     is_whole: bool
@@ -123,7 +123,7 @@ class Chain:
         return {f"{_SNAPSHOTS}/{name}": int(number) for name, number in names if number.isdigit()}
 
     def state(self, link: ChainLink, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
-        """Download the state that the archive has with this link. Raises StorageCorrupt, which names the object."""
+        """Download the saved state up to and including ``link``. Raises StorageCorrupt, which names the bad object."""
         if link.next_slot == NO_STATE:
             raise StorageCorrupt(
                 f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
@@ -174,7 +174,7 @@ class Chain:
     # Writing.
 
     def append(self, link: ChainLink, previous: ChainLink | None, segment: Segment | None = None) -> ChainEnd:
-        """Try to write the link after ``previous``, and return the end of the chain, which may be another's link."""
+        """Try to write the link after ``previous``, and return the chain's end, possibly another writer's link."""
         whole = link if segment is None else replace(link, log=encode_segment(segment))
         is_written = self.bucket.create(key_of(link.number), encode_link(whole))
         if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
@@ -225,7 +225,7 @@ class Chain:
         self.bucket.put(snapshot.key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
 
     def prune(self, last: ChainLink, wall_ns: float) -> None:
-        """Delete what is needed only to restore the time before ``wall_ns``."""
+        """Delete the snapshots and links that are needed only to restore times before ``wall_ns``."""
         kept = self._search(self._first_number(), last.number, lambda link: link.as_of_ns <= wall_ns)
         if kept is None or kept.first_link == 1 or not self._is_whole(kept):
             return
@@ -237,11 +237,11 @@ class Chain:
                 return
 
     def _is_whole(self, link: ChainLink) -> bool:
-        """Return whether the object is there with which a restore of this link begins."""
+        """Return whether the snapshot that ``link`` names exists. If it names none, return whether link 1 exists."""
         return self.bucket.exists(key_of(1) if link.snapshot is None else link.snapshot.key)
 
     def _has_begun_anew(self, known: ChainLink) -> bool:
-        """Return whether the chain of a link was deleted, and another run has begun a new one in its place."""
+        """Return whether the chain that contained ``known`` was deleted, and another run has begun a new chain."""
         first = None if self.bucket.exists(key_of(known.number)) else self.find(1)
         return first is not None and first.owner.run_id != known.owner.run_id and first.wall_ns > known.wall_ns
 
@@ -274,12 +274,15 @@ class Chain:
         return 1 if self.bucket.exists(key_of(1)) else min(self.snapshot_keys().values(), default=1)
 
     def _search(self, low: int, high: int, is_early: Callable[[ChainLink], bool]) -> ChainLink | None:
-        """Return the last link that ``is_early``, by bisection. If links are unreadable, it may be an earlier one."""
+        """Return the last link from ``low`` to ``high`` for which ``is_early`` is true, or None. Uses bisection.
+
+        If some links are unreadable, the result may be an earlier link.
+        """
         found = None
         while low <= high:
             middle = (low + high) // 2
             link = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
-            if link is None and middle + _NEIGHBOURS < high:  # Retention has been here.
+            if link is None and middle + _NEIGHBOURS < high:  # Retention has deleted these links.
                 low = middle + 1
             elif link is not None and is_early(link):
                 low, found = link.number + 1, link

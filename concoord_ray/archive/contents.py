@@ -16,7 +16,7 @@ _AT_ONCE = 16
 
 
 class ListedSnapshot(msgspec.Struct, frozen=True):
-    """A snapshot in an archive. Its URL can be given wherever that of a backup can."""
+    """A snapshot in an archive. ``url`` is accepted wherever the URL of a backup is."""
 
     url: str
     slot: int
@@ -35,12 +35,13 @@ class Contents(msgspec.Struct, frozen=True):
     #: The periods in between that cannot be restored, because the log could not be uploaded.
     gaps: tuple[tuple[str, str], ...]
     next_slot: int
-    #: Whether the last owner has ended in order. If not, when it last gave a sign of life, and its members' hosts.
+    #: Whether the last owner has ended in order. If it has not, ``last_written`` is the time of its last link, and
+    #: ``hosts`` are the hosts of its members.
     is_released: bool
     last_written: str
     hosts: tuple[str, ...]
     snapshots: tuple[ListedSnapshot, ...]
-    #: What is wrong with the pieces that this listing has read. It does not read them all.
+    #: The missing or damaged links and snapshots that this listing has found. It does not check all of them.
     faults: tuple[str, ...]
 
 

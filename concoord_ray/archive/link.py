@@ -1,7 +1,7 @@
-"""A link is one object of an archive's chain: who wrote it, and which state the archive has with it.
+"""A link is one object of an archive's chain. It says which run wrote it, and which state can be restored from it.
 
-A link is a magic, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a release with another
-protocol can still tell who owns an archive.
+A link is stored as magic bytes, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a version of
+this package with another protocol can still tell who owns an archive.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     history: str
     protocol: int
     python: str
-    #: Its numeric settings, as far as they differ from the defaults. The others may contain secrets.
+    #: Its numeric settings that differ from the defaults. Non-numeric settings are left out: they may contain secrets.
     settings: dict[str, int | float] = {}
 
     @property
@@ -76,7 +76,10 @@ class SnapshotRef(msgspec.Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """The name of its object. With the time in it, a deposed leader's late upload replaces no other snapshot."""
+        """The snapshot's key in the bucket.
+
+        The key includes ``wall_ns``, so that a deposed leader's late upload cannot overwrite another snapshot.
+        """
         return f"snapshots/{self.first_link:012}-{self.slot}-{self.run_id}-{self.wall_ns}"
 
 
@@ -96,14 +99,15 @@ class ChainLink(msgspec.Struct, frozen=True):
     owner: RunInfo
     #: When it was written, by the writer's clock.
     wall_ns: int
-    #: With this link the archive has all that was acknowledged before this wall time: every slot below ``next_slot``.
+    #: The chain up to this link has every slot below ``next_slot``. These slots include all calls that were answered
+    #: before the wall time ``as_of_ns``.
     as_of_ns: int
     next_slot: int
-    #: None if the log begins at slot 0, in link 1.
+    #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in link 1.
     snapshot: SnapshotRef | None = None
     #: The owner's replicas and registries.
     members: tuple[Contact, ...] = ()
-    #: The work of reading and replaying the chain up to here. It decides when a snapshot is due.
+    #: The estimated cost, in bytes, of reading and replaying the chain up to this link. Its growth makes snapshots due.
     effort_bytes: int = 0
     #: Whether the slots between the previous link and ``snapshot`` are in no link (Rule A7).
     follows_gap: bool = False
@@ -116,10 +120,12 @@ class ChainLink(msgspec.Struct, frozen=True):
         return 1 if self.snapshot is None else self.snapshot.first_link
 
     def is_stale(self, watched_s: float, wall_ns: int) -> bool:
-        """Return whether this link, which has been the last for ``watched_s`` at least, is no sign of life any more.
+        """Return whether this link is too old to show that its owner is alive.
 
-        Clocks may differ between clusters. So a link that is old by the wall clock is still watched for longer than an
-        idle owner waits between two links, unless it is much older.
+        The caller has seen no newer link for ``watched_s``. The link is stale once that reaches ``archive_takeover_s``.
+        If the link is already that old at ``wall_ns``, half of that time suffices. Some watching is still needed, as
+        clocks may differ between clusters, and an idle owner writes a link within that half. A link that is ten times
+        as old is stale at once.
         """
         takeover_s, age_s = self.owner.config.archive_takeover_s, (wall_ns - self.wall_ns) / 1e9
         is_old = age_s >= takeover_s and watched_s >= takeover_s / 2

@@ -1,7 +1,7 @@
 """Decide what a leader writes to the archive, and when. This does no I/O: ``roles.archiver`` makes the requests.
 
-The writer keeps no log of its own. It reads the replica's, and says from which slot on that has to be kept. So a call
-costs nothing here, and the next leader has the same log to go on from.
+The writer keeps no log of its own. It reads the replica's log, and tells the replica which slots not to drop yet
+(``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ from concoord_ray.protocol.segments import Segment
 #: The time between links while the log grows, and before a request that has failed is repeated.
 _INTERVAL_S = 1.0
 _UPLOAD_RETRY_S = 3.0
-#: The waits after uploads that fail in a row, as multiples of that. Each attempt costs the leader a whole snapshot.
+#: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
+#: new snapshot for each attempt.
 _UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
-#: The growth of the log makes a snapshot due no sooner than this after the last.
+#: The minimum time between two snapshots, if the second is due only because the log has grown.
 _SNAPSHOT_INTERVAL_S = 10.0
 #: A link has about this much of the log at most. If more is waiting, the next link follows at once.
 _LINK_BYTES = 16 << 20
-#: The limit after a failure. Gathering a full link for each attempt would hold up calls throughout an outage.
+#: Replaces ``_LINK_BYTES`` after a failure. Building a full link for each attempt would delay calls during an outage.
 _RETRY_BYTES = 64 << 10
-#: So many slots, or so many links, make a snapshot of a small state due, however small they are.
+#: For a small state, a snapshot is due after this many slots or this many links, even if they are nearly empty.
 _SLOTS, _LINKS = 16384, 512
-#: The log that is kept for the archive is at most this part of the log's limit.
+#: The log that is kept for the archive is at most ``max_log_bytes`` divided by this number.
 _PART_OF_FULL_LOG = 4
 _SIGNS_OF_LIFE = 3
 
@@ -46,10 +47,10 @@ class _Stage(enum.Enum):
 
 
 class ChainWriter:
-    """One replica's part in writing the chain. Only the leader writes."""
+    """Decides which links and snapshots one replica writes to the archive. Only the leader writes."""
 
     def __init__(self, run: RunInfo, config: Config) -> None:
-        #: The end of the chain as far as this leadership knows it; None until it has looked.
+        #: The last link that this leader knows of; None until it has read the end of the chain.
         self.last: ChainLink | None = None
         #: A snapshot is due until the archive has one that has reached this slot.
         self.wanted_slot = 0
@@ -57,7 +58,7 @@ class ChainWriter:
         self.has_written = False
         self._run = run
         self._config = config
-        #: Whether the snapshot that ``last`` names is there.
+        #: Whether the snapshot that ``last`` names exists in the bucket.
         self._is_whole = True
         self._has_failed = False
         #: Whether the last link was too small for all that was waiting.
@@ -79,7 +80,11 @@ class ChainWriter:
 
     @property
     def is_released(self) -> bool:
-        """Whether this run's release is in the archive. Only a release lets another history keep the ensemble's id."""
+        """Whether this run's release is in the archive.
+
+        If another run has taken over, the release is inferred: a run with the same ensemble id but another history can
+        only have started from a release.
+        """
         if (other := self.successor) is not None:
             return other.owner.ensemble == self._run.ensemble and other.owner.history != self._run.history
         return self.last is not None and self.last.kind is LinkKind.RELEASE
@@ -106,7 +111,7 @@ class ChainWriter:
     # Links.
 
     def may_look(self, now_s: float) -> bool:
-        """Return whether to look for the end of the chain now."""
+        """Return whether to read the end of the chain from the bucket now."""
         return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
 
     def is_link_due(self, replica: Replica, now_s: float) -> bool:
@@ -127,7 +132,10 @@ class ChainWriter:
     def next_link(
         self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int
     ) -> tuple[ChainLink, Segment | None]:
-        """Return the link to write, and its log. That ends with the executed slots: nobody was told of later ones."""
+        """Return the next link to write, and the segment of the log that goes into it, if any.
+
+        The segment has only executed slots, since no client has had a reply from a later slot.
+        """
         last, log, applied_slot = self.last, replica.learner, replica.truncation.applied_slot
         assert last is not None
         link = ChainLink(
@@ -154,7 +162,7 @@ class ChainWriter:
         return link, segment if segment.values else None
 
     def found(self, last: ChainLink, *, is_whole: bool, was_writing: bool) -> None:
-        """Record the end of the chain, after a look or an attempt to write."""
+        """Record the end of the chain, as found by reading it or by an attempt to write a link."""
         self.last, self._is_whole, self._has_failed = last, is_whole, False
         self.has_written |= was_writing and self.successor is None
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
@@ -162,7 +170,7 @@ class ChainWriter:
         self._drop_if_superseded()
 
     def failed(self, now_s: float) -> None:
-        """Record that a look or an attempt to write has failed. The link may be written all the same."""
+        """Record that reading the chain's end, or writing a link, has failed. A failed write may have taken effect."""
         self._has_failed, self._written_at_s = True, now_s
 
     def _continues(self, log: Learner) -> bool:
@@ -177,7 +185,8 @@ class ChainWriter:
     def begin_snapshot(self, replica: Replica, now_s: float, wall_ns: int) -> None:
         """Ask for a snapshot if one is due.
 
-        The log is not to outgrow the last snapshot, so that a restore takes time in proportion to the state.
+        One is due, among other cases, when the log since the last snapshot is as large as that snapshot, and at least
+        ``snapshot_log_bytes``. So the time for a restore stays proportional to the size of the state.
         """
         last, applied_slot = self.last, replica.truncation.applied_slot
         if last is None or self.is_over or self._has_failed or self._stage is not _Stage.NONE:
@@ -227,7 +236,7 @@ class ChainWriter:
         return coming if coming is not None and coming.slot <= replica.truncation.applied_slot else None
 
     def _drop_if_superseded(self) -> None:
-        """Forget the uploaded snapshot if the chain names it, or names a newer one of another leader."""
+        """Forget the uploaded snapshot once the last link names it, or names a newer one from another leader."""
         coming, named = self._coming, self.last and self.last.snapshot
         is_uploaded = self._stage is _Stage.UPLOADED
         if is_uploaded and coming and named and (coming.first_link <= named.first_link or coming.slot < named.slot):
@@ -236,7 +245,10 @@ class ChainWriter:
     # The replica's log.
 
     def needed_slot(self, log: Learner) -> int:
-        """Return the slot from which to keep the log for the archive, within the limit of Rule A7."""
+        """Return the first slot that the replica must keep in its log for the archive.
+
+        Returns ``NEVER`` if the archive needs no slots, or needs more than the limit of Rule A7.
+        """
         slot = 0 if self.last is None else self.last.next_slot
         if self.is_over:
             return NEVER
@@ -264,7 +276,7 @@ class ChainWriter:
 
 
 def _has_all(replica: Replica, link: ChainLink) -> bool:
-    """Return whether the snapshot of a link has all that the run will ever execute (Rule A4)."""
+    """Return whether the snapshot that ``link`` names holds the final state of the run (Rule A4)."""
     snapshot, view = link.snapshot, replica.view
     return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == link.next_slot
 

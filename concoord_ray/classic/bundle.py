@@ -1,8 +1,9 @@
 """``concoord bundle``: write an archive that runs where nothing can be installed. Needs no cluster.
 
-A bundle is a wheel with all of its dependencies, except Python and, on the ensemble's side, Ray. It can be unpacked
-into a directory on ``PYTHONPATH``, or be an entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the
-same name as identical, so the file name includes a hash of the contents.
+A bundle is a wheel that contains this package and its dependencies, but neither Python nor Ray. A client bundle needs
+no Ray; a server bundle needs Ray to be installed. A bundle can be unpacked into a directory on ``PYTHONPATH``, or be an
+entry of ``py_modules`` in Ray's ``runtime_env``. Ray treats files of the same name as identical, so the file name
+includes a hash of the contents.
 
 The user's own classes are included, with the modules that they import from the same directory, and with their proxies.
 If a class has no proxy yet, the bundle gets the proxy that ``concoord object`` would write.
@@ -94,9 +95,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
-    """Write the archive for clients or for servers into a folder, replacing an earlier one. Return its path.
+    """Write a bundle into ``folder``, and return its path. Earlier bundles of the same ``kind`` there are deleted.
 
-    ``objects`` are the user's own classes, as "module.Class". Raises ConfigurationError if one is not found.
+    ``kind`` is "client" or "server". ``objects`` are the user's own classes to include, as "module.Class". Raises
+    ConfigurationError if such a class is not found.
     """
     version = metadata.version(_OURS)
     if "+" in version:
@@ -166,7 +168,7 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
 
 
 def _modules(location: ClassLocation) -> Iterator[Path]:
-    """Yield the module of a class, and everything that it imports from the same directory."""
+    """Yield the file of a class's module, and the files under ``location.root`` that it imports, also indirectly."""
     elsewhere = {"", _OURS, "concoord", *sys.stdlib_module_names}
     seen: set[str] = set()
     waiting = [location.module]
@@ -190,7 +192,7 @@ def _modules(location: ClassLocation) -> Iterator[Path]:
 
 
 def _imported(file: Path, package: str) -> Iterator[str]:
-    """Yield the names in a module's imports that may be modules."""
+    """Yield each name that ``file`` imports. ``from a import b`` yields "a.b", since ``b`` may be a module."""
     for node in ast.walk(ast.parse(file.read_bytes(), str(file))):
         if isinstance(node, ast.Import):
             yield from (each.name for each in node.names)
@@ -200,7 +202,7 @@ def _imported(file: Path, package: str) -> Iterator[str]:
 
 
 def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
-    """Return installed distributions by name, with all of their installed dependencies."""
+    """Return the installed distributions that ``requirements`` name or depend on, even indirectly, by their names."""
     found: dict[str, metadata.Distribution] = {}
     waiting = list(map(Requirement, requirements))
     while waiting:

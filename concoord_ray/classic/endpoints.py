@@ -22,7 +22,7 @@ from concoord_ray.runtime.methods import method_flags, readonly
 
 logger = logging.getLogger(__name__)
 
-#: The name of the list in its ensemble.
+#: The name of the ``Endpoints`` object in every ensemble.
 NAME = "concoord.endpoints"
 _OWNER = "endpoints"
 _LOOK_AGAIN_S = 2.0
@@ -33,7 +33,7 @@ _CALL_TIMEOUT_S = 5.0
 
 @stored("Served")
 class Served(NamedTuple):
-    """The address of an endpoint that serves ``Ticket``s, and the name of the object it stands for ("" for none).
+    """The address of an endpoint, and the name of the object that its ``Ticket``s are for ("" for none).
 
     If ``domain`` is set, the address is instead that of a nameserver for this domain.
     """
@@ -46,7 +46,7 @@ class Served(NamedTuple):
 
 @stored("Leased")
 class _Leased(Primitive):
-    """The addresses that each session has listed. They are removed when that session ends."""
+    """The addresses in ``Endpoints``, by the session that added them. An address is removed when its session ends."""
 
     def __init__(self) -> None:
         self.served: dict[Scope, dict[tuple[str, int], Served]] = {}
@@ -84,7 +84,7 @@ class Endpoints:
 
     @readonly
     def listed(self) -> list[Served]:
-        """Return all distinct addresses, sorted. If two sessions list an address, the later session wins."""
+        """Return all distinct addresses, sorted. If two sessions list an address, return the later one's entry."""
         latest = {address: each for served in self._leased.served.values() for address, each in served.items()}
         return [latest[address] for address in sorted(latest)]
 
@@ -99,7 +99,7 @@ class Listing:
     """Keeps one address in the ensemble's ``Endpoints`` list until ``close`` is called or this process ends.
 
     ``client`` returns this process's client of the ensemble, which may be a different client after a recovery. A thread
-    checks every two seconds, so that the address is listed again after the session was lost.
+    checks the list every two seconds, and adds the address again if it is missing, as after the session has expired.
     """
 
     def __init__(

@@ -68,7 +68,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 class _Console(logging.StreamHandler[Any]):
-    """Prints to standard output; ends the command when the reader has closed it."""
+    """Prints records to standard output. A write error, such as a closed pipe, ends the command through ``ended``."""
 
     def __init__(self, ended: Future[None]) -> None:
         if hasattr(sys.stdout, "reconfigure"):
@@ -85,7 +85,10 @@ class _Console(logging.StreamHandler[Any]):
 
 
 class _File(RotatingFileHandler):
-    """Writes private files. It reports a write error once, in one line, and tries again with the next record."""
+    """Writes records to rotating files that only this user can read.
+
+    A write error is printed in one line, unless it repeats the last error. The next record is tried as usual.
+    """
 
     _fault = ""
 

@@ -6,10 +6,10 @@ For the domain ``locks.example`` it publishes these records::
     locks.example                 A, AAAA  the hosts of the endpoints
     locks.example                 TXT      the view, and each of its members
     locks.example                 NS, SOA  the nameservers, and a serial number that rises with every change
-    ip-192-0-2-1.locks.example    A, AAAA  192.0.2.1, as SRV and NS records name it
+    ip-192-0-2-1.locks.example    A, AAAA  192.0.2.1; SRV and NS records refer to that host by this name
 
-An ``EnsembleWatch`` looks at the ensemble once a second and publishes changes: to a ``NameServer``, which answers
-queries itself, or to a ``Master`` or a ``Route53``, which write them to another nameserver.
+An ``EnsembleWatch`` queries the ensemble once a second, and passes changed records to a ``Publisher``. A ``NameServer``
+answers DNS queries itself; a ``Master`` or a ``Route53`` writes the records to another nameserver.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ from concoord_ray.roles.directory import Directory
 
 logger = logging.getLogger(__name__)
 
-#: Timeouts for finding the ensemble at the address of ``-b``: while nothing answers there, and while the ensemble
-#: starts.
+#: Timeouts for finding the ensemble at the address of ``-b``. The first applies while nothing answers there, the second
+#: once an endpoint has answered that the ensemble is starting.
 _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
 _MASTER, _UPDATE, _ROUTE53 = 1, 2, 3
 
 DNS_PORT = 53
-#: Cache lifetime of an answer, also a negative one.
+#: How long resolvers may cache an answer, including the answer that a record does not exist.
 _TTL_S = 5
 _LOOK_S = 1.0
 #: Timeout for connecting again when the ensemble does not answer. A recovery may have replaced it.
@@ -73,18 +73,18 @@ _COMPARE_EVERY_S = 300.0
 
 #: The largest datagram that no network fragments (DNS flag day 2020).
 _MAX_DATAGRAM_BYTES = 1232
-#: No valid query is longer. The rest of a longer one is not parsed, since that could take long.
+#: Only this many bytes of a query are parsed, which limits the time spent on it. No valid query is longer.
 _MAX_QUERY_BYTES = 512
 _MAX_STREAM_BYTES = 65535
 _MAX_CONNECTIONS = 200
 #: Timeout of a connection that is idle, or whose peer does not read.
 _IDLE_S = 10.0
 
-#: Prefix of the TXT record that shows that a domain's records are ours.
+#: Prefix of a TXT record that this command writes. It may overwrite a domain's records only if they include this one.
 _TXT_PREFIX = "concoord view"
 _TYPES = (RdataType.SOA, RdataType.NS, RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
 
-#: The types that are written to other nameservers, whose zones have NS and SOA records of their own.
+#: The record types that are written to other nameservers. NS and SOA are left out, since those zones have their own.
 _WRITTEN_TYPES = (RdataType.A, RdataType.AAAA, RdataType.SRV, RdataType.TXT)
 
 Records = Mapping[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset]
@@ -182,7 +182,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def parse_domain(text: str) -> dns.name.Name:
-    """Return the domain. Raises ConfigurationError if it is invalid, or too long for the names below it."""
+    """Parse a domain. Raises ConfigurationError if it is invalid, or too long to be prefixed with a host's label."""
     try:
         domain = dns.name.from_text(text.strip()).canonicalize()
         _host_name("::", domain)
@@ -241,7 +241,7 @@ class Publisher(Protocol):
     """A destination for DNS records: this process's own nameserver, or an external nameserver."""
 
     def publish(self, records: Records) -> None:
-        """Replace the records of the domain. Raises ConcoordError if that fails for now."""
+        """Replace the records of the domain. Raises ConcoordError if that fails; the caller may try again."""
 
 
 class EnsembleWatch:
@@ -258,7 +258,8 @@ class EnsembleWatch:
         """Publish the records for the first time. Raises ConcoordError if that fails.
 
         ``where`` and ``token`` are as for ``proxy.connect``. ``nameserver`` is the address of this process's own
-        nameserver, if it has one. That address is added to the NS records, also in the domain's other nameservers.
+        nameserver, if it has one. That address is added to the NS records. It is also listed in ``Endpoints``, so that
+        the domain's other nameservers add it to their NS records.
         """
         self._domain = domain
         self._where = where
@@ -329,7 +330,7 @@ class NameServer(Publisher):
     """Answers queries for a domain over UDP and TCP, on a thread of its own."""
 
     def __init__(self, domain: dns.name.Name, host: str, port: int) -> None:
-        """Listen; port 0 is any free one. Raises ConfigurationError if the address is not available."""
+        """Start listening. Port 0 chooses a free port. Raises ConfigurationError if the address is not available."""
         self._domain = domain
         self._published: Records = {}
         self._records: Records = {}
@@ -354,7 +355,7 @@ class NameServer(Publisher):
         if records == self._published:
             return
         self._published = records
-        self._serial = max(self._serial + 1, int(time.time()))  # It also rises across restarts.
+        self._serial = max(self._serial + 1, int(time.time()))  # The clock makes it rise across restarts too.
         nameserver = records[self._domain, RdataType.NS][0]
         text = f"{nameserver} hostmaster.{self._domain} {self._serial} {_TTL_S} {_TTL_S} 3600 {_TTL_S}"
         soa = dns.rdataset.from_text(IN, RdataType.SOA, _TTL_S, text)
@@ -373,7 +374,7 @@ class NameServer(Publisher):
         try:
             query = dns.message.from_wire(request[:_MAX_QUERY_BYTES], keyring=False, continue_on_error=True)
             response = dns.message.make_response(query, our_payload=_MAX_DATAGRAM_BYTES)
-        except dns.exception.DNSException:  # It has no header, or is itself an answer.
+        except dns.exception.DNSException:  # The message has no header, or is itself an answer.
             return b""
         response.set_rcode(self._fill(response, query, is_datagram=is_datagram))
         logger.debug("%s gets\n%s", peer, response)
@@ -470,7 +471,7 @@ class _Datagrams(asyncio.DatagramProtocol):
 
 
 class _RemoteZone(Publisher, ABC):
-    """Publishes DNS records to an external nameserver. Changes only this command's records, where they differ."""
+    """Publishes DNS records to an external nameserver. It changes only records that this command manages."""
 
     def __init__(self, domain: dns.name.Name, place: str) -> None:
         self._domain = domain
@@ -478,7 +479,10 @@ class _RemoteZone(Publisher, ABC):
 
     @override
     def publish(self, records: Records) -> None:
-        """Write the records that differ. Raises ConfigurationError if the domain has records that are not ours."""
+        """Write the ``records`` that the nameserver lacks or has with other values, and delete the obsolete ones.
+
+        Raises ConfigurationError if the domain has A, AAAA or TXT records there, but no TXT with ``_TXT_PREFIX``.
+        """
         there = self._read()
         texts = there.get((self._domain, RdataType.TXT), ())
         is_ours = any(text.startswith(_TXT_PREFIX.encode()) for rdata in texts for text in rdata.strings)
@@ -499,7 +503,7 @@ class _RemoteZone(Publisher, ABC):
 
     @abstractmethod
     def _read(self) -> Records:
-        """Return the present records, of the names and types that we write."""
+        """Fetch the nameserver's current records, but only those with the names and types that this command writes."""
 
     @abstractmethod
     def _write(self, changed: Records, gone: Records) -> None:
@@ -507,10 +511,10 @@ class _RemoteZone(Publisher, ABC):
 
 
 class Master(_RemoteZone):
-    """Another nameserver that takes DNS UPDATE (RFC 2136) for the zone that is or contains the domain."""
+    """Publishes DNS records by DNS UPDATE (RFC 2136) to another nameserver, whose zone is or contains the domain."""
 
     def __init__(self, domain: dns.name.Name, where: str, key: dns.tsig.Key | None = None) -> None:
-        """``where`` is "host:port" or a host."""
+        """``where`` is the nameserver's "host:port" or host. ``key``, if given, signs all messages to it."""
         super().__init__(domain, where)
         self._address = Address.parse(where, DNS_PORT)
         self._key = key
@@ -561,7 +565,7 @@ class Master(_RemoteZone):
 
 
 def read_key(path: str) -> dns.tsig.Key:
-    """Read a key from a file as ``tsig-keygen`` writes it. Raises ConfigurationError if there is none."""
+    """Read a TSIG key from a file in the format of ``tsig-keygen``. Raises ConfigurationError if it has no key."""
     try:
         found = _KEY.search(Path(path).read_text(encoding="utf-8"))
         if found is not None:
@@ -600,7 +604,7 @@ class Route53(_RemoteZone):
             self._zone = self._find_zone()
         found: dict[tuple[dns.name.Name, RdataType], dns.rdataset.Rdataset] = {}
         pages = self._client.get_paginator("list_resource_record_sets")
-        # Sorted so that the names below a domain follow it directly.
+        # Route 53 lists a domain's subdomains directly after the domain, so the first other name ends the search.
         for page in pages.paginate(HostedZoneId=self._zone, StartRecordName=str(self._domain)):
             for each in page["ResourceRecordSets"]:
                 name, kind = dns.name.from_text(each["Name"]), dns.rdatatype.from_text(each["Type"])

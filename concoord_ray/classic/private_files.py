@@ -15,13 +15,13 @@ _OTHERS = 0o077
 
 
 def token_file() -> Path:
-    """Return the path of the user's token. Under ``sudo`` the user is the one who typed it."""
+    """Return the path of the user's token file. Under ``sudo`` this is the file of the user who ran ``sudo``."""
     user = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
     return Path(os.path.expanduser(f"~{user}"), ".concoord", "token")
 
 
 def users_token() -> str:
-    """Return the token in ``token_file``, which the first call creates.
+    """Return the token in ``token_file()``. If that file does not exist, first create it with a random token.
 
     Raises ConfigurationError if the file cannot be read or created, is empty, or is open to other users.
     """
@@ -47,9 +47,9 @@ def users_token() -> str:
 
 
 def create_token(path: Path) -> None:
-    """Write a random token to a private file in a folder of the home directory, unless the file exists.
+    """Create the private file ``path`` with a random token, unless it exists. ``path`` has the form ``~/folder/file``.
 
-    Several processes may do so at once: the first one wins, and none sees a partial file. Raises OSError.
+    If several processes do so at once, the first one's token stays, and no process sees a partial file. Raises OSError.
     """
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=path.parent) as new:
@@ -65,7 +65,12 @@ def create_token(path: Path) -> None:
 
 
 def private_directory(parent: Path) -> Path:
-    """Return this user's own directory in a ``parent`` that anybody may write to. Raises ConfigurationError."""
+    """Return this user's private directory in ``parent``, and create it if it is missing.
+
+    ``parent`` may be writable by anybody, as ``/tmp`` is.
+
+    Raises ConfigurationError if the directory cannot be created, belongs to another user, or is open to others.
+    """
     directory = parent / f"concoord-{os.geteuid()}"
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -45,13 +45,13 @@ T = TypeVar("T")
 
 #: Timeout for asking an endpoint, while there is no leader, whether the ensemble still exists.
 _LOOK_S = 1.0
-#: The least time to wait for a leader.
+#: Connecting waits at least this long for a leader, even if fetching the ticket has used up the timeout.
 _LEAST_S = 1.0
 #: Interval of look-ups of an object that does not exist yet.
 _LOOK_AGAIN_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
-#: The memory address in the default ``__repr__``. It is removed, since it is an address in some executor.
+#: The memory address in the default ``__repr__``. Proxies strip it, since it is valid only inside one executor.
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
@@ -81,16 +81,19 @@ class ProxySession:
         return client
 
     def close(self) -> None:
-        """End the session, which releases at once what this process holds."""
+        """End the session. Everything that this process holds, such as locks, is released at once."""
         self._client.close()
 
     def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
-        """Record that the ensemble was found at an address."""
+        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``ticket``."""
         self.endpoints[where, token] = None
         self.client.learn(ticket.directory)
 
     def forked(self) -> None:
-        """Drop the parent's client and sockets in a forked child, which has no threads. The next call connects anew."""
+        """Drop the parent's client and sockets in a forked child, which lacks the client's threads.
+
+        The next call connects anew.
+        """
         self._lock = threading.Lock()
         _of_parents.append(self._client)
         self._client.is_closed = True
@@ -213,7 +216,7 @@ class Proxy(ObjectManager, Reference):
     security token is left out: the process that unpickles it uses ``CONCOORD_TOKEN``, or its user's token.
     """
 
-    #: The name of its object in the ensemble; if empty, the object that the endpoint's ticket names.
+    #: The name of the replicated object. If it is empty, the proxy uses the object that the endpoint's ticket names.
     _concoord_object = ""
 
     def __init__(self, where: str, *, token: str | Token | None = None, timeout: float | None = None) -> None:
@@ -227,7 +230,7 @@ class Proxy(ObjectManager, Reference):
         where, _, timeout = self._concoord_endpoint
         return _connected, (type(self), where, timeout)
 
-    if not TYPE_CHECKING:  # Hidden, so that type checkers refuse it too.
+    if not TYPE_CHECKING:  # Type checkers do not see ``__setattr__``, so they refuse such assignments too.
 
         def __setattr__(self, name: str, value: object) -> None:
             """Raise AttributeError: an assignment would change only this proxy, not the replicated object."""
@@ -254,7 +257,7 @@ class Proxy(ObjectManager, Reference):
         )
 
     def concoord_call_once(self, idempotency_key: str, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the method of this name with an idempotency key, and wait for its result. A retry is safe.
+        """Call the object's ``method`` with an idempotency key, and wait for its result. A retry is safe.
 
         This is a proxy's form of ``handle.method.options(idempotency_key=...)(...)``, with the same rules and errors.
         """
@@ -300,7 +303,7 @@ class Proxy(ObjectManager, Reference):
             self._concoord_target = self._concoord_find()
 
     def _concoord_find(self) -> _ProxiedObject:
-        """Wait until the object exists, and return it."""
+        """Connect, wait until the proxy's object exists, and return it. Raises NoSuchObject after the timeout."""
         where, token, timeout = self._concoord_endpoint
         until_s = _until_s(timeout)
         connection, ticket = _connect(where, token, until_s)
@@ -320,11 +323,11 @@ class Proxy(ObjectManager, Reference):
             command = target.command(client, method, (), {})
             return _ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
 
-        if not hasattr(self, "_concoord_target"):  # Its constructor has not finished.
+        if not hasattr(self, "_concoord_target"):  # The proxy's constructor has not finished.
             return f"<{type(self).__name__} without a connection>"
         try:
             return self._concoord_ask(show)
-        except ConcoordError as error:  # Tracebacks and debuggers call this too.
+        except ConcoordError as error:  # Tracebacks and debuggers call ``repr``, so it must not raise.
             return f"<{type(self).__name__} at {self._concoord_endpoint[0]}: {type(error).__name__}: {error}>"
 
     def _concoord_waits(self) -> Any:
@@ -378,7 +381,7 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
 
 # Decorators of the methods that ``concoord object`` writes. Only arguments that the caller gave are sent, no defaults.
 
-#: Placeholder in a signature for a default that only the object itself has.
+#: Placeholder in a proxy's signature for a default that is not written out. The object applies the real default.
 OWN_DEFAULT: Any = ...
 
 
@@ -388,7 +391,10 @@ def calls(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def enters(method: Callable[P, T]) -> Callable[P, T]:
-    """Make a proxy's ``__enter__`` or ``__iter__``. Like ``calls``, but the proxy replaces a returned ``self``."""
+    """Make a proxy's ``__enter__`` or ``__iter__``. Like ``calls``, but a result of None becomes the proxy.
+
+    None is what the caller receives when the object's method returns ``self``.
+    """
 
     def enter(proxy: Proxy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = proxy._concoord_call(method.__name__, args, kwargs)
@@ -417,7 +423,7 @@ def submits(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def constructs(method: Callable[P, T]) -> Callable[P, T]:
-    """Give ``Proxy.__concoordinit__`` the signature of the object's constructor."""
+    """Make a method that calls ``Proxy.__concoordinit__``. ``method`` has the signature of the object's constructor."""
     return _method(method, lambda proxy, args, kwargs: Proxy.__concoordinit__(proxy, *args, **kwargs))
 
 

@@ -77,8 +77,8 @@ _OUR_FUNCTIONS = frozenset(
 )
 #: Functions that take an attribute's name. The name must be a literal, so that it can be checked.
 _BY_NAME = frozenset({"getattr", "setattr", "delattr"})
-#: Attributes that lead from a generator, traceback or frame to its caller's variables, or from a class to all others;
-#: and functions that look up attributes by name, or evaluate annotations.
+#: Banned names. Some are attributes that lead from a generator, traceback or frame to its caller's variables, or from a
+#: class to all other classes. The rest are functions that look up attributes by name, or evaluate annotations.
 _INSIDES = re.compile(
     r"(ag|cr|gi|tb)_(await|code|frame|next|yieldfrom)|f_(back|builtins|code|globals|locals)|mro|attrgetter|methodcaller"
     r"|Formatter|ForwardRef|evaluate_forward_ref|get_annotations|get_type_hints|singledispatch(method)?"
@@ -91,7 +91,7 @@ _LINE_LENGTH = 88
 #: The module with the base class and decorators of proxies.
 _RUNTIME = "concoord_ray.classic.proxy"
 _CONSTRUCTOR = "__concoordinit__"
-#: A longer default is not written out.
+#: A default with more characters than this appears as ``OWN_DEFAULT`` in a proxy's signature.
 _LONGEST_DEFAULT = 50
 _MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
 
@@ -188,7 +188,7 @@ def _check_harmless(location: ClassLocation) -> None:
 
 def _write(file: Path, origin: str, text: str, *, force: bool) -> None:
     """Write a proxy's file. Without ``force``, refuse to replace a file that was edited."""
-    file = file.resolve()  # Keep a symbolic link.
+    file = file.resolve()  # Replace the target of a symbolic link, not the link.
     try:
         if file.exists() and not force and not _is_as_written(file.read_text(encoding="utf-8", errors="replace")):
             raise ConfigurationError(
@@ -238,8 +238,8 @@ def find_harm(source: Path, folder: Path) -> list[Harm]:
       in ``folder``), which are checked too.
     - Banned names, such as ``eval`` and ``__globals__``, are refused wherever they are written.
 
-    It does not follow what a name stands for. So it misses ``queue.threading``: a harmful module that is reached as an
-    attribute of a harmless one.
+    The check looks at names as written, not at their values. So it misses ``queue.threading``: a harmful module that is
+    reached as an attribute of a harmless one.
 
     ``folder`` is the directory that contains the module's top-level package, or the module itself if it has no package.
     Raises OSError or SyntaxError if a file cannot be read.
@@ -254,7 +254,7 @@ def find_harm(source: Path, folder: Path) -> list[Harm]:
 
 
 def _run_by_import(folder: Path, name: Sequence[str]) -> list[Path]:
-    """Return the files in a folder that run when a module is imported: those of its packages, then its own."""
+    """Return the files under ``folder`` that importing the module ``name`` runs: its packages' files, then its own."""
     paths = [folder.joinpath(*name[: count + 1]) for count in range(len(name))]
     return [file for at in paths for file in (at / "__init__.py", at.with_suffix(".py")) if file.is_file()]
 
@@ -305,7 +305,7 @@ class _HarmFinder(ast.NodeVisitor):
 
     def _judge_imported_name(self, node: ast.AST, module: str, name: str) -> None:
         """Check ``from module import name``, where the module itself is harmless."""
-        member = vars(import_module(module)).get(name)  # ``vars`` imports none of our public names.
+        member = vars(import_module(module)).get(name)  # Unlike ``getattr``, this triggers no lazy import.
         if isinstance(member, ModuleType):
             if not _is_harmless(member.__name__):
                 self._note(node, f"imports {module}.{name}, a module that could do harm")
@@ -386,8 +386,8 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
 
     With ``futures``, its methods return a ``concurrent.futures.Future`` at once.
 
-    A proxy's method sends only the arguments that its caller gave. So defaults are applied by the object itself, also
-    those that no literal can express. The signatures are for people and type checkers.
+    A proxy's method sends only the arguments that its caller gave. So the object itself applies the defaults, including
+    those that no literal can express. The proxy's signatures are only for people and type checkers.
 
     Annotations of builtin types are copied. Others become Any: their modules may be missing where the proxy runs.
 
@@ -431,7 +431,7 @@ def _written(cls: type, name: str, flags: Mapping[str, int], names: _Names, *, f
     if name == "__enter__" and method.gives_itself():
         return method.text(name, "enters", names.own)
     result = method.annotation("return")
-    if name == "__exit__":  # Type checkers would take another result to mean that it suppresses errors.
+    if name == "__exit__":  # Unless it is annotated as None, type checkers may assume that it suppresses errors.
         return method.text(name, "leaves", "None")
     if name in ("__enter__", "__iter__"):
         return method.text(name, "enters", result)
@@ -479,7 +479,7 @@ class _Names:
         for module, names in plain.items():
             names.sort(key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
             line = f"from {module} import {', '.join(names)}"
-            if len(line) > _LINE_LENGTH - 4:  # It may be indented.
+            if len(line) > _LINE_LENGTH - 4:  # Leave room for an indentation.
                 line = f"from {module} import (\n" + "".join(f"    {name},\n" for name in names) + ")"
             lines.append((module, line))
         return "\n".join(line for _, line in sorted(lines))
@@ -511,13 +511,13 @@ class _ProxyMethod:
         written = self._annotations.get(of, "")
         words = set(re.findall(r"\w+", written))
         if words and words <= _PLAIN_TYPES and re.fullmatch(r"[\w\[\]|,. ]+", written):
-            with contextlib.suppress(SyntaxError):  # A string may hold anything.
+            with contextlib.suppress(SyntaxError):  # A string annotation may not be valid Python.
                 written = ast.unparse(ast.parse(written, mode="eval"))
                 return re.sub(r"\w+", lambda word: self._names.use("builtins", word[0]), written)
         return self._names.use("typing", "Any")
 
     def gives_itself(self) -> bool:
-        """Return whether the result is annotated as the object itself."""
+        """Return whether the method's return annotation is ``Self`` or the name of its class."""
         return self._annotations.get("return") in ("Self", "typing.Self", self._cls.__name__)
 
     def _header(self, name: str, result: str) -> str:
@@ -526,7 +526,7 @@ class _ProxyMethod:
         if len(line) <= _LINE_LENGTH - 4:
             return line
         lines = [f"def {name}(", *(f"    {each}," for each in parameters), f") -> {result}:"]
-        # A formatter would break an annotation that is longer than a line.
+        # If a line is still too long, keep formatters from splitting its annotation.
         return "\n".join(lines) + ("  # fmt: skip" if max(map(len, lines)) > _LINE_LENGTH - 4 else "")
 
     def _parameters(self) -> Iterator[str]:
@@ -587,7 +587,7 @@ def literal(value: Any) -> str | None:
 
 def _quoted(text: str) -> str:
     """Return ``text`` as a string literal, with the quotes that ``ruff format`` and ``black`` would choose."""
-    inside = repr(f'"{text}')[2:-1]  # repr uses single quotes for this text.
+    inside = repr(f'"{text}')[2:-1]  # The added double quote makes repr use single quotes.
     if text.count('"') > text.count("'"):
         return f"'{inside}'"
     return '"' + inside.replace("\\'", "'").replace('"', '\\"') + '"'

@@ -105,7 +105,7 @@ class BinaryTree:
 
     Raises TypeError for an item that cannot be compared with the others. In ConCoord, callers had to pass the root, and
     the tree itself stayed empty; this class holds the items itself. It keeps them in one sorted list, so the tree is
-    always balanced. Deeply nested nodes could neither be pickled nor searched.
+    always balanced. A tree of linked nodes could grow too deep to be pickled or searched.
     """
 
     def __init__(self) -> None:
@@ -177,8 +177,8 @@ class Job:
 class JobManager:
     """Jobs in the order in which they were scheduled: each a ``Job``, a dict, or any value that ``==`` can compare.
 
-    The manager does not run the jobs. Methods raise ValueError for a job that is not scheduled. Unlike in ConCoord,
-    where it always failed, ``update`` works.
+    The manager does not run the jobs. Methods raise ValueError for a job that is not scheduled. ``update`` always
+    failed in ConCoord, and works here.
     """
 
     def __init__(self) -> None:
@@ -240,7 +240,8 @@ class Bank:
 
     def deposit(self, accntno: Hashable, amount: Amount) -> Amount:
         """Add an amount to the balance, and return the new balance."""
-        balance = self._balances[accntno] + _checked_amount(amount)  # type: ignore[operator]  # Python refuses a wrong mixture.
+        # Adding a float to a Decimal raises TypeError.
+        balance = self._balances[accntno] + _checked_amount(amount)  # type: ignore[operator]
         self._balances[accntno] = balance
         return balance
 
@@ -316,7 +317,7 @@ class _Presence(Event):
         self.clear()
 
     def add(self, member: Hashable) -> None:
-        """Add a member for as long as the caller's process or Ray task lives. This replaces an earlier ``add``."""
+        """Add a member until the caller's process or Ray task ends. If it is added again, the last caller counts."""
         call, before = current(), self.members.get(member)
         self.members[member] = call.owner.scope
         call.effects.holds(call.owner.scope, self)
@@ -344,8 +345,8 @@ class _Presence(Event):
 class Pinger:
     """A set of live members, such as worker names. Each is removed when the process or Ray task that added it ends.
 
-    This happens at once if the end is noticed, else within ``session_ttl_s``. ConCoord's ``Pinger`` sent messages to
-    the members; this class relies on sessions instead, as locks do.
+    The member is removed at once if the ensemble notices that end, and otherwise within ``session_ttl_s``. ConCoord's
+    ``Pinger`` sent messages to the members; this class relies on sessions instead, as locks do.
     """
 
     def __init__(self) -> None:
@@ -407,11 +408,12 @@ class _MeshGroup(_Presence):
 class MeshMembership:
     """Named sets ("groups") of application nodes that watch each other. Each has an epoch that counts its changes.
 
-    The words group, member, node and epoch are ConCoord's here, and do not refer to the ensemble.
+    In this class, the words group, member, node and epoch have ConCoord's meanings, and do not refer to the ensemble.
 
     A member is removed when the process or Ray task that added it ends, as with ``Pinger``. It is removed earlier if
     enough processes report it as dead: at least half as many as the group has members. Methods raise KeyError for an
-    unknown group. In ConCoord one process could report twice, and the removal failed; both are fixed.
+    unknown group. Two bugs of ConCoord are fixed: one process's reports could count twice, and removing a reported
+    member failed.
     """
 
     def __init__(self) -> None:
@@ -459,8 +461,8 @@ class MeshMembership:
     def approve_join(self, gname: Hashable, node: Hashable, epochno: int) -> tuple[bool, int]:
         """Add ``node`` if the group is in epoch ``epochno``. Return whether it was added, and the current epoch.
 
-        The member stays for as long as the caller lives. If another process adds the same node, it stays as long as
-        that process lives.
+        The member stays for as long as the caller lives. If another process then adds the same node, the member stays
+        for as long as that process lives instead.
         """
         group = self._groups[gname]
         if group.epoch != epochno:
@@ -499,8 +501,8 @@ class MeshMembership:
 class NameserverCoord:
     """A sample object from ConCoord: for each DNS subdomain, the sets of its nodes (any hashable values) by node type.
 
-    ``domain`` is appended to subdomains that do not end in it; in ConCoord it was fixed. Names are compared as in DNS:
-    in lower case, with or without a dot at the end.
+    ``domain`` is appended to subdomains that do not end in it. ConCoord had a hard-coded domain instead. Names are
+    compared as in DNS: in lower case, with or without a dot at the end.
     """
 
     def __init__(self, domain: str = "") -> None:

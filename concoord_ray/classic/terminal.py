@@ -76,9 +76,9 @@ from concoord_ray.paxos.messages import Role, position_of
 from concoord_ray.protocol.commands import Lookup, ObjectInfo
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
-#: Ports to try if none is given.
+#: How many ports to try if ``-p`` is not given.
 _PORTS = 50
-#: The first port that each role tries. Acceptors stay clear of the ports that people give their next replicas.
+#: The first port that each role tries. Acceptors start higher, so that 14001, 14002, ... stay free for more replicas.
 _FIRST_PORTS = {Role.REPLICA: DEFAULT_PORT, Role.ACCEPTOR: DEFAULT_PORT + 100}
 #: Timeouts for finding the ensemble at the address of ``-b``. The first applies while nothing answers there, since its
 #: terminal may have been started just now. The second applies while that terminal starts Ray and the ensemble.
@@ -173,9 +173,9 @@ def run(role: Role, options: argparse.Namespace) -> int:
         raise ConfigurationError("Say which object: -o module.Class, or which ensemble to join: -b HOST:PORT")
     logging.basicConfig(format=_LOG_FORMAT)
     options.token = known_token(options.token)
-    os.environ.pop(TOKEN_VARIABLE, None)  # Ray may be started here, and its processes need not know it.
+    os.environ.pop(TOKEN_VARIABLE, None)  # A Ray that is started here must not inherit the token.
     with warnings.catch_warnings():
-        warnings.showwarning = lambda message, *_: say(f"Warning: {message}")  # Without the location in this package.
+        warnings.showwarning = lambda message, *_: say(f"Warning: {message}")  # Omit the file name and line number.
         try:
             return _run(role, options)
         except ray.exceptions.RayError as error:
@@ -200,7 +200,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect_or_start(options.address)
         else:
             connect(found.ray_address)
-        ending.catch()  # Ray has set its own handlers.
+        ending.catch()  # Again, since Ray has installed its own signal handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
         with _membership(plan, role, may_add=found is not None) as terminal:
             log = _MemberLog(terminal, options)
@@ -266,7 +266,7 @@ def _check_storage(options: argparse.Namespace, name: str, config: Config) -> No
 
 
 def _start_ensemble(options: argparse.Namespace) -> Plan:
-    """Start the ensemble that is named after the object, or attach to it if it has outlived its killed terminals."""
+    """Start the ensemble named after the object. Attach to it if it still runs, as after its terminals were killed."""
     name = options.objectname
     if (running := records.find_plan(name)) is not None:
         _check_storage(options, name, running.config)
@@ -390,7 +390,10 @@ class _MemberLog:
         self._formatter = logging.Formatter(_LOG_FORMAT)
 
     def show(self) -> None:
-        """Print the member's new lines, and repeat the request to send them to ``-l``, which a restart forgets.
+        """Print the member's new log lines.
+
+        With ``-l``, also ask the member to send its log to that daemon. The request is repeated each time, since a
+        member forgets it when it restarts.
 
         Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
         """
@@ -408,7 +411,11 @@ class _MemberLog:
 
 @contextlib.contextmanager
 def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: _Ending) -> Iterator[None]:
-    """Show the log, keep this command's address in ``Endpoints``, and follow restarts, recoveries and resizes."""
+    """Show the member's log in the background, and keep this terminal's address in ``Endpoints``, within the block.
+
+    After a restart, recovery or resize, the terminal takes over another member if need be, and renews its ``tickets``.
+    If no member is left for the terminal, ``ending.end`` is called.
+    """
     name = terminal.plan.name
     here = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     is_over = threading.Event()
@@ -458,7 +465,7 @@ class _Ending:
     """
 
     def __init__(self) -> None:
-        self._reasons: SimpleQueue[str] = SimpleQueue()  # The only queue that a signal handler may use.
+        self._reasons: SimpleQueue[str] = SimpleQueue()  # Other kinds of queue are unsafe in a signal handler.
         self._is_waiting = False
         self._heard_at_s = -math.inf
         self.catch()
@@ -526,21 +533,22 @@ class LeaveOutcome(enum.Enum):
 
 
 class Terminal:
-    """The claim of one ``concoord replica`` or ``concoord acceptor`` process, a terminal, on a member. Thread-safe.
+    """Assigns a member to this terminal, a ``concoord replica`` or ``concoord acceptor`` process. Thread-safe.
 
-    Terminals join and leave one at a time. A terminal that leaves gives up its member before it waits for its turn. So
-    if several leave together, the last one finds no other terminal, and stops the ensemble.
+    A terminal holds a lock for its member. It also holds the "turn" lock while it joins or leaves, so terminals do that
+    one at a time. A terminal that leaves releases its member's lock before it waits for the turn lock. So if several
+    leave together, the last one finds no other terminal, and stops the ensemble.
 
-    Placement groups serve as locks: one for each member with a terminal, and one for the turn. Ray lets only one
-    placement group have a given name, and removes a placement group when the process that made it has ended in any way.
-    Names are unique within a Ray namespace, so every terminal must use ``records.NAMESPACE``.
+    The locks are placement groups. Ray lets only one placement group have a given name, and removes a placement group
+    when the process that made it has ended in any way. Names are unique within a Ray namespace, so every terminal must
+    use ``records.NAMESPACE``.
     """
 
     def __init__(self, plan: Plan, role: Role) -> None:
         """``role`` is ACCEPTOR or REPLICA."""
         self.plan = plan
         self.role = role
-        #: The ``position_of`` this terminal's member (2 for index 2 or 102). None before ``join`` and after ``leave``.
+        #: The position of this terminal's member: 2 for the index 2 or 102. None before ``join`` and after ``leave``.
         self.index: int | None = None
         self._group: PlacementGroup | None = None
         self._lock = threading.Lock()
@@ -552,7 +560,9 @@ class Terminal:
         return size.replicas if self.role is Role.REPLICA else size.acceptors
 
     def join(self, timeout_s: float, *, may_add: bool = True) -> bool:
-        """Claim a member that no terminal has claimed, or else add a member. Return False if ``may_add`` forbids that.
+        """Take over a member that has no terminal, or else add a member. Return whether this terminal has a member now.
+
+        The result is False only if every member of the role has a terminal, and ``may_add`` is False.
 
         Raises ConfigurationError if Ray cannot place a new member, and CallTimeout if it takes too long. After these
         errors, and after an interrupt, the ensemble gets its old size back.
@@ -561,7 +571,10 @@ class Terminal:
             return self._join(time.monotonic() + timeout_s, may_add)
 
     def leave(self, timeout_s: float) -> LeaveOutcome:
-        """Remove one member, or stop the ensemble if there is no other terminal. Raises ConcoordError."""
+        """Remove a member of this role, unless it is the only one. Stop the ensemble if this is its last terminal.
+
+        Raises ConcoordError if that fails.
+        """
         until_s = time.monotonic() + timeout_s
         with self._lock:
             self._release()
@@ -614,7 +627,7 @@ class Terminal:
             except BaseException:
                 self._release()
                 if index == count:
-                    with contextlib.suppress(ConcoordError):  # The caller needs the reason why it cannot join.
+                    with contextlib.suppress(ConcoordError):  # Do not hide the error that made the join fail.
                         self._resize(count, until_s)
                 raise
             return True
@@ -676,7 +689,10 @@ def _acquire(plan: Plan, name: str) -> PlacementGroup | None:
 
 
 def connect_or_start(address: str) -> None:
-    """Connect to Ray. If no address is given and this user has no cluster here, start one that outlives the command."""
+    """Connect to Ray. If no address is given and this user has no cluster on this machine, first start a cluster.
+
+    That cluster goes on running after the command has ended.
+    """
     if address == "auto" and not os.environ.get("RAY_ADDRESS"):
         with (_ray_directory() / "starting.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
@@ -717,7 +733,10 @@ def start_ray() -> str:
 
 
 def _provide_rays_token() -> None:
-    """Create Ray's token file if it is needed, and make it private. Before 2.61, Ray lets every user read it."""
+    """Create Ray's token file if it is missing, and make it private. Do nothing if the environment names a token.
+
+    Before 2.61, Ray lets every user read the file.
+    """
     if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
         return
     try:
@@ -731,8 +750,8 @@ def _provide_rays_token() -> None:
 
 
 def _ray_directory() -> Path:
-    """Return a private directory for the files of a new Ray cluster. Ray lets every user write to its own."""
-    short = tempfile.gettempdir() if sys.platform == "linux" else "/tmp"  # The paths of Ray's sockets have a limit.
+    """Return a private directory for a new Ray cluster's files. The directories that Ray creates are world-writable."""
+    short = tempfile.gettempdir() if sys.platform == "linux" else "/tmp"  # The paths of Ray's sockets must be short.
     return private_directory(Path(os.environ.get("RAY_TMPDIR") or short))
 
 

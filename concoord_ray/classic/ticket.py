@@ -8,7 +8,7 @@ token is never sent. The ticket contains the ensemble's secret, so it is encrypt
 derived from the token. An eavesdropper can test guesses at the token offline, so the token must be long and random.
 Anybody who has the token can run code in the members, since they unpickle arguments.
 
-The token is the one that is given, or else ``CONCOORD_TOKEN``, or else the one in the user's private file.
+The token comes from the argument ``token``, or else from ``CONCOORD_TOKEN``, or else from ``~/.concoord/token``.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ TOKEN_VARIABLE = "CONCOORD_TOKEN"
 #: Timeout for one address, and the shortest and longest pause before all are tried again.
 _ATTEMPT_S = 3.0
 _AGAIN_S = (0.05, 1.0)
-#: Time without a ticket before the reason is logged.
+#: If ``fetch_ticket`` has no ticket after this long, it logs a warning with the reason.
 _SILENT_S = 2.0
 #: Rounds of key derivation, which make each guess at a token cost some 50 ms.
 _KEY_ROUNDS = 100_000
@@ -84,11 +84,11 @@ class Ticket(msgspec.Struct, frozen=True):
     boot: Boot
     #: The members, as far as the endpoint knows them.
     directory: Directory
-    #: The name of the object that the endpoint stands for, empty for none.
+    #: The name of the object that proxies at this endpoint call by default, empty for none.
     object_name: str = ""
     #: The description of that object, None if it does not exist yet.
     object: ObjectInfo | None = None
-    #: The Ray cluster that the members are on, as ``ray.init`` takes it.
+    #: The address of the members' Ray cluster, in the form that ``ray.init`` accepts.
     ray_address: str = ""
 
 
@@ -135,7 +135,10 @@ class Token:
 
 
 def known_token(token: str | Token | None) -> Token:
-    """Return the given token, or else that of ``CONCOORD_TOKEN``, or else the user's. Raises ConfigurationError."""
+    """Return the ``Token`` for ``token``, or else for ``CONCOORD_TOKEN``, or else for the user's token file.
+
+    Raises ConfigurationError if ``token`` is not a string or ``Token``, or if the file is needed and unusable.
+    """
     if isinstance(token, Token):
         return token
     return Token(_key(_text("security token", token or os.environ.get(TOKEN_VARIABLE) or users_token())))
@@ -154,7 +157,7 @@ def _key(token: str) -> bytes:
 
 
 def _cipher(key: bytes, asked: bytes, nonce: bytes) -> ChaCha20_Poly1305.ChaCha20Poly1305Cipher:
-    """Return the cipher for one answer. It covers the client's nonce, so that no earlier answer can be replayed."""
+    """Return the cipher for one answer. It authenticates ``asked``, the client's nonce, which prevents replays."""
     cipher = ChaCha20_Poly1305.new(key=hmac.digest(key, b"ticket encryption", "sha256"), nonce=nonce)
     cipher.update(asked)
     return cipher
@@ -173,7 +176,7 @@ class Endpoint(Handler):
     def __init__(
         self, host: str, port: int, make_ticket: Callable[[], Ticket], *, token: str | Token | None = None
     ) -> None:
-        """Listen; port 0 is any free one.
+        """Start listening. Port 0 chooses a free port.
 
         ``make_ticket`` is called on the endpoint's thread for each client, so it must be quick. While it raises a
         ConcoordError, clients retry; a client that gives up reports that error's text. ``token`` is as for
@@ -255,11 +258,11 @@ def fetch_ticket(
 
     ``where`` is "host:port", or several of them separated by commas, or a domain. The SRV records of
     ``_concoord._tcp.<domain>`` name its endpoints; without any, its address (A, AAAA) is used with port 14000.
-    ``CONCOORD_NAMESERVER`` ("address:port") names the nameserver to ask if those of this machine do not know the
-    domain.
+    If this machine's nameservers do not know the domain, set ``CONCOORD_NAMESERVER`` ("address:port") to a nameserver
+    that is asked instead.
 
     Retries for ``timeout_s`` while no ensemble answers or is ready, then raises CallTimeout with the reason. If an
-    endpoint answers that it is not ready, the limit is ``starting_timeout_s``, if that is longer.
+    endpoint answers that it is not ready, the limit becomes the longer of ``timeout_s`` and ``starting_timeout_s``.
 
     Raises Unauthorized at once for a wrong token (``known_token`` has the default), and ConfigurationError for an
     invalid address, for wrong TLS settings, or if something other than an endpoint answers there.

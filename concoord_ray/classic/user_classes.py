@@ -1,7 +1,7 @@
 """Find and import a class by the name given to a command: ``module.Class``.
 
-The search order is: the current directory, the directories in ``PYTHONPATH``, the objects that come with the package,
-also by ConCoord's names (``semaphore.Semaphore``, ``concoord.object.rlock.RLock``), then installed packages.
+The search order is: the current directory, the directories in ``PYTHONPATH``, the shipped objects, installed packages.
+Shipped objects are also found by ConCoord's names (``semaphore.Semaphore``, ``concoord.object.rlock.RLock``).
 
 Every problem with a name or a module is raised as a ConfigurationError of one line.
 """
@@ -60,7 +60,7 @@ class ClassLocation(NamedTuple):
         The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
         module, first = self.module.rpartition(".")[2] if self.top is None else self.module, ""
-        with contextlib.suppress(OSError):  # No proxy exists yet. Any other error shows when it is written.
+        with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
             first = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
         written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", first)
         is_others = written is not None and written[1] != self.class_name
@@ -122,7 +122,7 @@ def locate(name: str) -> ClassLocation:
 
 
 def load(place: ClassLocation) -> type:
-    """Import the module of a class that was found, and return the class. Raises ConfigurationError if that fails."""
+    """Import the class that ``locate`` has found, and return it. Raises ConfigurationError if that fails."""
     module, found = _look_up(place)
     if isinstance(found, type):
         return found
@@ -158,7 +158,7 @@ def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
 
 
 def _inside(top: ModuleSpec, inner: list[str], name: str) -> ModuleSpec | None:
-    """Return the spec of the module ``inner`` in a package; None if it is missing, or a directory without code."""
+    """Return the spec of the submodule of ``top`` at the path ``inner``; None if it is missing or a bare directory."""
     spec: ModuleSpec | None = top
     for part in inner:
         if spec is None:
@@ -182,7 +182,7 @@ def _import(name: str, top: ModuleSpec) -> ModuleType:
     if top.submodule_search_locations is not None and top.origin is not None:
         folder = str(Path(folder).parent)
     if folder not in sys.path:
-        sys.path.append(folder)  # For the modules beside it; last, so that Python's own keep their names.
+        sys.path.append(folder)  # The module may import its neighbours. Last, so that no standard module is hidden.
     if top.name in sys.stdlib_module_names:
         import_module(top.name)
     there = sys.modules.get(top.name)
@@ -208,7 +208,7 @@ def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
 
 
 def _where_and_what(error: BaseException, place: ClassLocation) -> str:
-    """Return an exception as one line, with the last line of the user's module in its traceback."""
+    """Format an exception as one line. Begin with the traceback's last location in the user's module, if any."""
     what = f"{type(error).__name__}: {text_of(error)}".strip().splitlines()[0].rstrip(":.")
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"

@@ -1,7 +1,7 @@
 """Run the ``concoord`` command. Each module in ``SUBCOMMANDS`` adds its subcommands with ``add_parser``.
 
-Exit codes: 0 for success; 1 if the ensemble cannot do it (``status``: no leader, no majority, or diverged); 2 if the
-command is wrong, or what it names does not exist.
+Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, no majority, or
+diverged); 2 if the command line is wrong, or names something that does not exist.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ SUBCOMMANDS = {
     "nameserver": "classic.nameserver",
     "logdaemon": "classic.logdaemon",
 }
-#: Modules that only some commands need: the name of the package, and what to install for it.
+#: Modules that only some commands need. Each maps to its name in messages, and to the argument for ``pip install``.
 _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
 
 
@@ -53,8 +53,8 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
 
     The parsed options have a function ``run``, which executes the chosen subcommand.
 
-    If Ray or dnspython is missing, the parser of the whole command line marks the commands that need it. Asking for the
-    parser of such a command raises ConfigurationError.
+    If Ray or dnspython is missing, the help of each subcommand that needs it says what to install. If ``command`` is
+    such a subcommand, this raises ConfigurationError instead.
     """
     parser = argparse.ArgumentParser(
         prog="concoord", description="Ensembles on a Ray cluster: start, look after, stop."
@@ -105,9 +105,11 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
 
 
 def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
-    """Use Ray's token if this user's clusters demand it, or if a terminal is about to start such a cluster.
+    """Default ``RAY_AUTH_MODE`` to "token" if this user has clusters on this machine, and all of them use that mode.
 
-    That is Ray's default from 2.61 on. Earlier releases read ``RAY_AUTH_MODE`` only once, when Ray is imported.
+    Also set that default if the user has no cluster here, and ``concoord replica`` or ``acceptor`` may start a cluster
+    because neither ``--address`` nor ``RAY_ADDRESS`` is given. From Ray 2.61 on, "token" is Ray's own default in these
+    cases. Earlier releases read ``RAY_AUTH_MODE`` only once, so call this function before Ray is imported.
     """
     is_named = os.environ.get("RAY_ADDRESS") or any(each.startswith("--address") for each in arguments)
     own = own_clusters()
@@ -116,9 +118,9 @@ def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
 
 
 def _reserve_stdout() -> TextIO:
-    """Return this process's standard output, reserved for results until the process ends.
+    """Return a new file on this process's standard output, for printing the command's results.
 
-    Everything else that is printed there, by Ray in Python or C++, goes to standard error from now on.
+    All other output, including what Ray prints from Python or C++, goes to standard error from now on.
     """
     sys.stdout.flush()
     results = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding=sys.stdout.encoding)

@@ -153,7 +153,7 @@ def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
     while True:
         nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
         here = len(nodes)
-        if here >= wanted > 1:  # After its own restart Ray lists nodes that may be gone.
+        if here >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
             here = count_nodes(nodes)
         if here >= wanted:
             return
@@ -193,7 +193,7 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 
 def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
-    """Add the option ``--timeout``, with this help."""
+    """Add the option ``--timeout``, with ``text`` as its help."""
     parser.add_argument(
         "--timeout",
         type=_between(float, 0, 86400),
@@ -204,7 +204,7 @@ def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
 
 
 def _status(options: argparse.Namespace) -> int:
-    """Print the status; return 1 if no call can be executed, or the ensemble is not as ready as was asked."""
+    """Print the status. Return 1 if no call can be executed, or if ``--wait-ready`` or ``--tolerate`` is not met."""
     connect(options.address)
     until_s = time.monotonic() + (options.timeout if options.wait_ready else 0)
 
@@ -281,7 +281,10 @@ def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:
 
 
 def faults_of(status: EnsembleStatus) -> list[str]:
-    """Return each fault of the members once, then the quarantined objects. Members that cannot serve come first."""
+    """Return a line for each distinct fault, naming the members that have it, then one for each quarantined object.
+
+    The faults of members that cannot serve come first.
+    """
     faulty: dict[str, list[str]] = {}
     for member in sorted(_members(status), key=lambda member: member.alive):
         faults = [member.fault] if member.fault else []
@@ -460,7 +463,7 @@ def _waiting(waiting: Waiting) -> tuple[str, ...]:
 
 
 def grant_of(holder: Holder) -> str:
-    """Describe a grant by its fencing token. Without a token, say how many times it is held, if more than once."""
+    """Return the table cell for a holder's grant: its fencing token, or else its ``depth`` if above 1, or else ""."""
     if holder.token is not None:
         return f"token {holder.token}"
     return f"{holder.depth} at once" if holder.depth > 1 else ""
@@ -472,7 +475,7 @@ def call_of(waiting: Waiting) -> str:
 
 
 def _who(who: Holder | Waiting) -> tuple[str, str]:
-    """Return two table cells for a holder or waiter: its process, with the holder's name if any; its thread or task."""
+    """Return two table cells for a holder or waiter: its ``name`` (if any) and process, and its thread or task."""
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
     parts = [f"thread {thread}" if thread else "", f"task {task}" if task else ""]
@@ -624,7 +627,7 @@ def _add_kill_session(subparsers: Any, anywhere: argparse.ArgumentParser) -> Non
 
 
 def _kill_session(options: argparse.Namespace) -> int:
-    """End the session, after a question on a terminal, and print what was released."""
+    """End the session, and print what was released. On a terminal, first ask the user, unless ``--yes`` is given."""
     connect(options.address)
     if not options.yes and sys.stdin.isatty():
         uses = ensemble.session_uses(options.session, ensemble=options.name)
@@ -693,7 +696,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_limit(parser: argparse.ArgumentParser) -> None:
-    """Add the option that limits how much is listed."""
+    """Add the option ``--limit``: how many objects to list, and how many holders and waiters of each."""
     parser.add_argument(
         "--limit",
         type=_between(int, 1, 100_000),
@@ -704,7 +707,7 @@ def add_limit(parser: argparse.ArgumentParser) -> None:
 
 
 def _between(kind: Callable[[str], float], least: float, most: float) -> Callable[[str], float]:
-    """Return a number type for argparse whose error names the limits."""
+    """Return a ``type=`` for argparse that accepts numbers from ``least`` to ``most``. Its error names these limits."""
 
     def parse(text: str) -> float:
         with contextlib.suppress(ValueError):
@@ -721,7 +724,7 @@ def show(
     as_text: Callable[[_T], str],
     as_plain: Callable[[_T], Any] = msgspec.to_builtins,
 ) -> _T:
-    """Print the result of ``look`` as the options say, and return it. With ``--watch``, repeat it until Ctrl-C."""
+    """Print the result of ``look()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names members that do not answer.
     found = look()
     if options.watch:
@@ -750,7 +753,7 @@ def _watch(
     as_text: Callable[[_T], str],
     as_plain: Callable[[_T], Any],
 ) -> None:
-    """Keep a text on the screen up to date, or print a line of JSON each time."""
+    """Print each result in ``looks``: a line of JSON with ``--json``, else text, redrawn in place on a terminal."""
     console = Console(file=options.results, highlight=False)
     is_live = console.is_terminal and not options.json
     with Live(console=console, screen=True, auto_refresh=False) if is_live else contextlib.nullcontext() as live:
@@ -799,7 +802,7 @@ def duration(seconds: float) -> str:
     return " ".join(filter(None, parts))
 
 
-# Connecting to Ray.
+# Finding an ensemble.
 
 
 def existing_plan(name: str) -> Plan:

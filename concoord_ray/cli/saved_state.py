@@ -39,7 +39,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 @contextmanager
 def progress_bars() -> Iterator[OnProgress]:
-    """Draw one bar for each step of slow work on standard error, if that is a terminal."""
+    """Yield a progress callback that draws a bar for each step. Bars appear only if standard error is a terminal."""
     console = Console(stderr=True)
     parts = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
     bars = Progress(*parts, console=console, disable=not console.is_terminal, redirect_stdout=False)

@@ -1,7 +1,7 @@
 """``concoord web``: show live on a web page what ``concoord status`` and ``concoord ps`` print.
 
-The server has a page without external assets, and its data as JSON at ``/state``; nothing can be changed through it.
-All viewers share one query to the ensemble, and without viewers there is none.
+The server is read-only. It serves one page without external assets, and the page's data as JSON at ``/state``. All
+viewers share the same queries to the ensemble. While nobody views the page, the ensemble is not queried.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _uses(name: str, limit: int) -> Any:
 
 
 class Observer:
-    """Calls a function repeatedly on a thread of its own, as long as its results are asked for."""
+    """Calls ``look`` repeatedly on a thread of its own, but only as long as somebody keeps calling ``latest``."""
 
     def __init__(self, look: Callable[[], Any]) -> None:
         self._look = look
@@ -162,7 +162,7 @@ class Server(ThreadingHTTPServer):
 
     @override
     def server_bind(self) -> None:
-        """Only bind. ``HTTPServer`` would also do a slow DNS lookup, for a name that is never used."""
+        """Bind the socket, but skip ``HTTPServer``'s slow DNS lookup of a host name that is never used."""
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
 
@@ -173,10 +173,10 @@ class Server(ThreadingHTTPServer):
         return f"http://{socket.gethostname() if is_everywhere else self._host(self.server_name)}:{self.server_port}/"
 
     def accepts(self, host: str) -> bool:
-        """Return whether a request's Host header names this server.
+        """Return whether to answer a request with this Host header. A loopback server accepts only loopback names.
 
-        Otherwise a page from elsewhere, under a domain that resolves to this machine, could read local data (DNS
-        rebinding).
+        Without this check a page from elsewhere, under a domain that resolves to this machine, could read local data
+        (DNS rebinding).
         """
         name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
         return not self.is_local or name in ("localhost", "127.0.0.1", "[::1]", self._host(self.server_name))

@@ -11,4 +11,5 @@
 Terms: an *entry* is a command with its number in a session. A call is *parked* while it waits in the ensemble, for
 example for a lock; the lock, permit or item that it then gets is a *grant*. A *release* is a call that gives a grant
 back (``MethodFlag.GIVES_BACK``). It is executed whatever happens to its caller. The *loop* is the client's event loop.
+A call's *ending* is its reply, or the error with which it was given up.
 """

@@ -3,10 +3,10 @@
 A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
 ``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
 its own. Only the interpreter's stack refers to that function. The interpreter looks it up before it calls
-``__enter__``, and frees it when the statement is over, even if the function could not run. ``Client.finalize`` notices
-that and releases the lock.
+``__enter__``, and frees it when the statement is over, even if the function could not run. A finalizer (see
+``Client.finalize``) then releases the lock.
 
-So no frame may have the exit function in a variable: a traceback would keep it alive.
+So no frame may have the exit function in a variable: a traceback would keep the function alive, and the lock held.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ class Taking(NamedTuple):
     giving_back: Callable[[Any], Command]
     #: Timeout of ``take``.
     timeout_s: float | None = None
-    #: The limit that the arguments of ``take`` set to its wait.
+    #: The method's own timeout, if the arguments of ``take`` include one, as in ``receive(timeout=1)``.
     wait_s: float | None = None
     #: Set if the release depends on how the block ends. It makes the command from the result of ``take`` and the
-    #: block's exception, if any. ``giving_back`` is then only for a block whose exit function could not run.
+    #: block's exception, if any. ``giving_back`` is then used only if the block's exit function could not run.
     finishing: Callable[[Any, BaseException | None], Command] | None = None
 
 
@@ -66,11 +66,14 @@ class _BlockState:
     #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
     #: so it is executed once even if both start it.
     release: PendingCall | None = None
-    #: ``Taking.finishing``, with the result of the acquire.
+    #: ``Taking.finishing``, with the result of the acquire bound as its first argument.
     finishing: Callable[[BaseException | None], Command] | None = None
 
     def abandon(self, client: Client) -> None:
-        """Release the grant, or cancel the call for it, unless the block has done so. Runs on the client's loop."""
+        """Start the release, or cancel the acquire if no release is prepared yet. Runs on the client's loop.
+
+        This has no effect if the release has started already, or if the acquire has raised an error.
+        """
         if not self.acquire.has_raised:
             client.tracker.cancel(self.release or self.acquire)
         self.acquire.is_taken = True
@@ -111,7 +114,7 @@ class ContextManager:
         self._blocks: dict[str, list[_BlockState]] = {}
 
     def concoord_taking(self) -> Taking:
-        """Return the calls that acquire and release the object, in the name of the caller."""
+        """Return the calls that acquire and release the object, with the caller as their owner."""
         raise TypeError(f"{self!r} is not a context manager")
 
     def __enter__(self) -> Any:
@@ -178,7 +181,8 @@ class ContextManager:
     def _entering(self, taking: Taking) -> _BlockState:
         """Return the state of the block that is being entered. Only ``__enter__`` and ``__aenter__`` may call this.
 
-        A ``with`` statement has just looked up the exit function, in the same frame; a call by hand has not.
+        If the frame that calls ``__enter__`` has just looked up the exit function, this is a ``with`` statement, and
+        the state is the one bound to that function. Otherwise ``__enter__`` was called by hand, and the state is new.
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
@@ -207,7 +211,7 @@ class ContextManager:
         if taking.finishing is not None:
             block.finishing = partial(taking.finishing, result)
         release = PendingCall(taking.giving_back(result), False, GIVES_BACK)
-        release.session = ending.session  # A later session may hold the same again, for somebody else.
+        release.session = ending.session  # In a later session it could release another caller's grant.
         block.release = release
         block.acquire.is_taken = True
         if not block.is_watched:
@@ -215,10 +219,10 @@ class ContextManager:
         return result
 
     def _leaving(self, block: _BlockState, *exception: Any) -> tuple[Client, PendingCall]:
-        """Return the client and the call that release a block.
+        """Mark a block as left, and return its client and its release call.
 
-        If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. It releases the
-        block that was last entered by hand.
+        If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. The block
+        that was last entered by hand is then used instead.
         """
         if block.client is None:
             owner = current_owner()
@@ -240,7 +244,11 @@ class ContextManager:
         return client, block.release
 
     def _left(self, call: PendingCall, *exception: Any) -> None:
-        """Raise the error of a failed release, or note it on the exception that ends the block. Log a late release."""
+        """Check the result of the release ``call``, and raise its error if it failed.
+
+        If the block itself raised an exception, the error is added to that exception's ``__notes__`` instead. A release
+        that is not confirmed yet (OutcomeUnknown) is only logged.
+        """
         error = exception[1] if len(exception) > 1 else None
         try:
             call.result()
@@ -291,9 +299,9 @@ class ObjectManager(ContextManager):
     ) -> Taking:
         """Return the calls for a ``with`` block that acquires by the method ``take`` and releases by ``give_back``.
 
-        The caller is the owner of both calls, and both methods get ``args``. ``take`` also gets ``kwargs`` and
-        ``timeout`` seconds. ``give_back`` gets those of ``kwargs`` that are ``shared``, and, if ``token`` is set, the
-        result of ``take`` as its ``token``.
+        The caller is the owner of both calls, and both methods get ``args``. ``take`` also gets ``kwargs``, and its
+        call times out after ``timeout`` seconds. ``give_back`` also gets the ``kwargs`` whose names are in ``shared``.
+        If ``token`` is True, the result of ``take`` is passed to ``give_back`` as the keyword argument ``token``.
         """
         client, make = self.concoord_caller()
         back = {name: value for name, value in kwargs.items() if name in shared}
@@ -362,7 +370,10 @@ class _TimeLeft:
 
 
 class WaitFor:
-    """The ``wait_for`` method of a condition. ``wait_of_caller`` returns its ``wait`` in the name of the caller."""
+    """The ``wait_for`` method of a condition.
+
+    ``wait_of_caller`` returns the condition's ``wait`` method, with the calling thread or task as its owner.
+    """
 
     def __init__(self, wait_of_caller: Callable[[], Waits]) -> None:
         self._wait_of_caller = wait_of_caller

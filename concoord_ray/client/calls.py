@@ -46,8 +46,8 @@ from concoord_ray.runtime.introspection import text_of
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
-#: A Ray task gives its CPU back once it has waited this long. Ray may then start a worker process for another task,
-#: which is not worth it for a shorter wait.
+#: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
+#: start a whole worker process to use a CPU that is given back.
 KEEP_CPU_S = 0.01
 
 
@@ -62,7 +62,7 @@ class CallState(Enum):
     SENT = auto()
     #: The reply has arrived and may carry a grant. The grant can be taken back until the caller has the result.
     ANSWERED = auto()
-    #: Nobody will take the result, and a ``Cancel`` is in flight.
+    #: The result is no longer wanted, and a ``Cancel`` is in flight.
     CANCELLING = auto()
     #: The reply is acknowledged, or there is no reply to acknowledge.
     DONE = auto()
@@ -73,7 +73,9 @@ NEW, QUEUED, SENT, ANSWERED, CANCELLING, DONE = CallState
 
 
 class Sleeper:
-    """Blocks one thread while it waits for the ensemble. Every blocking wait of a caller goes through this class.
+    """Blocks one thread while it waits for the ensemble.
+
+    Every blocking wait for a call goes through this class, except the short one on the socket of the fast path.
 
     A Ray task that has waited for ``KEEP_CPU_S`` gives its CPU back, as it does in ``ray.get``. Otherwise two tasks
     that wait for an item could keep the task that puts it from ever starting.
@@ -82,7 +84,7 @@ class Sleeper:
     __slots__ = ("_asleep", "_bell", "_keep_cpu_s")
 
     def __init__(self, *, has_waited: bool = False) -> None:
-        """``has_waited`` says that the thread has waited for ``KEEP_CPU_S`` already, in another way."""
+        """With ``has_waited``, a Ray task gives its CPU back at once: it has already waited on the fast path."""
         self._asleep = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
         self._asleep.acquire()
         self._keep_cpu_s = 0.0 if has_waited else KEEP_CPU_S
@@ -90,7 +92,7 @@ class Sleeper:
 
     def wake(self, _: object = None) -> None:
         """End the current ``sleep``, or the next if the thread is not asleep. Call this only once, from any thread."""
-        self._asleep.release()  # Before the bell is read; ``sleep`` sets the bell first.
+        self._asleep.release()  # Before reading ``_bell``: ``sleep`` sets ``_bell``, then checks this lock.
         bell = self._bell
         if bell is not None:
             bell.ring()
@@ -128,8 +130,8 @@ class PendingCall:
     entry: Entry | None = None
     #: Whether a replica may have received the entry over the fast path.
     may_be_sent = False
-    #: The reply, or the reason why there is none. A release whose caller has stopped waiting has an ending although it
-    #: is still ``SENT``.
+    #: The reply, or the reason why there is none. If the caller of a release has stopped waiting, this is set while
+    #: the release is still ``SENT``.
     ending: Ending | None = None
     #: This function wakes the caller. It is called once, on the client's loop, so it must not block or take a lock.
     on_end: Callable[[PendingCall], object] | None = None
@@ -140,7 +142,8 @@ class PendingCall:
     #: The time at which the call times out, by ``time.monotonic``, and the timer that is set for that time.
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
-    #: For how long the method itself waits at most, as in ``acquire(timeout=1)``, and the timer that watches over that.
+    #: The method's own timeout, as in ``acquire(timeout=1)``, and the timer for the next check whether its reply is
+    #: overdue.
     wait_s: float | None = None
     wait_timer: asyncio.TimerHandle | None = None
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
@@ -182,7 +185,7 @@ class PendingCall:
     def wait(self, timeout_s: float = -1) -> bool:
         """Block until the call has ended, or return False on timeout. Only one thread may wait at a time."""
         sleeper = Sleeper(has_waited=self.may_be_sent)
-        self.on_end = sleeper.wake  # Set before ``ending`` is read; ``end`` sets that first.
+        self.on_end = sleeper.wake  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
         return self.ending is not None or sleeper.sleep(timeout_s)
 
     def awaitable(self) -> asyncio.Future[None]:
@@ -193,7 +196,10 @@ class PendingCall:
         return future
 
     def result(self) -> Any:
-        """Return the result of a call that has ended, or raise its error. From now on a grant belongs to the caller."""
+        """Return the result of a call that has ended, or raise its error.
+
+        This sets ``is_taken``: the caller now holds any grant in the reply, so the client may acknowledge the reply.
+        """
         if self.ending is None:
             raise RuntimeError("the call has not ended")
         try:
@@ -216,7 +222,7 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
     return info
 
 
-#: ``api.handle`` sets this. Without Ray there are no handles, and the caller gets the description.
+#: ``api.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
 make_handle: MakeHandle = _description
 
 
@@ -294,7 +300,9 @@ def handles_in(reply: Reply) -> list[Any]:
 
 
 def for_reader(result: Result, token: object = None) -> Any:
-    """Return the value for an ``ObjectRef``, or raise its error. Either is decoded only where the ref is read.
+    """Return the value for an ``ObjectRef``, or raise its error.
+
+    A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it.
 
     ``token`` keeps the unnamed objects in the result alive (see ``cluster.lifelines``).
     """
@@ -340,7 +348,8 @@ class Window:
     lock must not keep out the call that releases it. Calls that cannot park end by themselves, so a further call waits
     until their window has room. When the window for parking calls is full, a further call is refused instead.
 
-    A window is thread-safe without a lock (``client`` says why), so each thread may exceed the limit by one call.
+    A window is thread-safe but has no lock, so each thread may exceed the limit by one call. The docstring of the
+    module ``client`` says why there is no lock.
     """
 
     def __init__(self, config: Config, *, is_for_parking: bool) -> None:
@@ -374,8 +383,8 @@ class Window:
     def wait(self, call: PendingCall) -> None:
         """Block until the limit allows another call. A release never waits.
 
-        Raises Overloaded if the wait takes too long. On an event loop, or for calls that may park, a full window raises
-        Overloaded at once.
+        Raises Overloaded after ``quorum_timeout_s``, or at the call's deadline if that is sooner. On an event loop, or
+        for calls that may park, a full window raises Overloaded at once.
         """
         if not self.is_full or call.flags & GIVES_BACK:
             return
@@ -475,7 +484,7 @@ class RayTasks(Protocol):
         """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
 
     def is_running(self, name: str) -> bool:
-        """Return whether this task runs. Any thread may call it."""
+        """Return whether the Ray task called ``name`` is running. Any thread may call this."""
 
     def new_bell(self) -> Bell | None:
         """Return a ``Bell`` for the calling thread to wait on, or None if that thread cannot free its task's CPU."""

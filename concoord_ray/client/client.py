@@ -1,10 +1,10 @@
 """A process's connection to one ensemble, for callers on any thread and any event loop. It needs no Ray.
 
-One thread with one event loop runs the ``CallTracker``. A call is handed to it by ``begin``; ``call``, ``call_async``
-and ``submit`` add a way to wait.
+One thread with one event loop runs the ``CallTracker``. ``begin`` passes a call to that loop. ``call``, ``call_async``
+and ``submit`` start a call too, and deliver its result by blocking, by ``await`` or through a ``Future``.
 
-The loop never waits for another thread, and shares no lock with one. The garbage collector can run a finalizer on any
-thread at any moment, and that finalizer may make a call and wait for the loop.
+The loop never waits for another thread, and shares no lock with one. That could deadlock: the garbage collector can run
+a finalizer on any thread at any moment, and that finalizer may make a call and wait for the loop.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 #: Time without a leader before the client asks Ray whether the ensemble still exists. A failover is quicker.
 _LEADERLESS_S = 0.2
-#: Interval of checks whether this client is still wanted, and of requests for a session that was refused.
+#: Interval of checks whether this client is still wanted, and of retries after a request for a session has failed.
 _SUPERVISE_INTERVAL_S = 0.5
 #: Interval of checks whether the session is open, and whether the last refs have resolved.
 _POLL_S = 0.005
@@ -119,10 +119,10 @@ class Client:
     ) -> None:
         """Create a client. Its thread calls ``is_wanted`` periodically, and closes the client if the result is False.
 
-        Without a ``discovery`` the client gets the members' addresses by ``learn``. ``gateway`` is the index of this
-        node's gateway, if known. ``is_current`` is called while there is no leader, and returns whether the ensemble's
-        name still refers to this ensemble. ``start_gateway`` is called while no gateway watches this process. Both may
-        block.
+        Without a ``discovery``, pass the members' addresses to ``learn``. ``gateway`` is the index of this node's
+        gateway, if known. ``is_current`` is called while there is no leader, and returns whether the ensemble's name
+        still refers to this ensemble. ``start_gateway`` is called while no gateway watches this process. ``is_current``
+        and ``start_gateway`` may block.
         """
         self.boot = boot
         self.is_closed = False
@@ -140,11 +140,11 @@ class Client:
             boot, discovery or Hints(self), description, gateway, on_stop=self._stop, on_tick=self._tick
         )
         self._fast_path = FastPath(self.tracker, self.on_loop)
-        #: Steps for the loop. Each stays here until it has run.
+        #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_awake = False
-        #: The finalizers that may still run, and those that are due. The set is needed because a weak reference that is
-        #: garbage itself never calls back.
+        #: The finalizers that may still run, and those that are due. The set keeps each ``Finalizer`` alive, because a
+        #: weak reference that has been freed itself never calls its callback.
         self.finalizers: set[Finalizer] = set()
         self._due: deque[Finalizer] = deque()
         #: Work that may block or run user code, for a thread of its own; None ends that thread.
@@ -183,7 +183,7 @@ class Client:
         return self.tracker.participant.directory
 
     def learn(self, directory: Directory) -> None:
-        """Tell the client members' addresses that came from elsewhere, such as a ticket or the parent process."""
+        """Add addresses of members to the client's directory, for example from a ticket or the parent process."""
         self.on_loop(self.tracker.participant.learn, self.tracker.participant.me, directory)
 
     def descriptors(self) -> list[int]:
@@ -246,7 +246,7 @@ class Client:
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
-        ``wait_s`` is the limit that the call's arguments set to its wait (``runtime.signatures.longest_wait_s``).
+        ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.signatures.longest_wait_s``.
         """
         call = PendingCall(command, readonly, flags, timeout_s, wait_s)
         try:
@@ -308,7 +308,8 @@ class Client:
     def wait_until_open(self, timeout_s: float) -> None:
         """Wait until the ensemble has opened a session for this process.
 
-        Raises QuorumLost or Overloaded if it has not in time, and ConfigurationError if it has another version.
+        Raises QuorumLost or Overloaded if no session is open after ``timeout_s``. Raises ConfigurationError if the
+        ensemble has another version of the protocol or of Python.
         """
         until_s, tracker, sleeper = time.monotonic() + timeout_s, self.tracker, Sleeper()
         while tracker.session_id is None:
@@ -363,7 +364,7 @@ class Client:
     def finalize(self, watched: object, step: Callable[[], object]) -> Finalizer:
         """Run ``step`` on the client's event loop after ``watched`` has been garbage-collected.
 
-        To prevent that, remove the returned ``Finalizer`` from ``finalizers``, and drop it.
+        To cancel the step, remove the returned ``Finalizer`` from ``finalizers``, and drop all other references to it.
         """
         finalizer = Finalizer(watched, self._due.append)
         finalizer.step = step
@@ -385,7 +386,8 @@ class Client:
     def _tick(self) -> None:
         """Run the finalizers that are due.
 
-        Earlier calls start first, even if their thread was interrupted before it woke the loop.
+        The steps in ``_inbox`` run first, so that no finalizer overtakes an earlier call. A call can still be there if
+        its thread was interrupted before it woke the loop.
         """
         self._fast_path.tick()
         due = [self._due.popleft() for _ in range(len(self._due))]
@@ -416,7 +418,7 @@ class Client:
             for task in tasks:
                 task.cancel()
             self._loop.run_until_complete(self._shut_down())
-            self.tracker.abandon()  # What was handed over meanwhile.
+            self.tracker.abandon()  # Fail the calls that started during the shutdown.
             self._loop.close()
             self._fail_inbox()
             self._callbacks.put(None)
@@ -424,7 +426,8 @@ class Client:
     async def _shut_down(self) -> None:
         """Fail all calls, and disconnect.
 
-        After a shutdown, first wait for the refs to resolve: the gateway is not killed while a client is connected.
+        If the ensemble was shut down, stay connected until this process's ``ObjectRef``s have resolved, for at most
+        ``CLOSE_TIMEOUT_S``. The open connection keeps the gateway, which resolves them, from being killed meanwhile.
         """
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
         while True:

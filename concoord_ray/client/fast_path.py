@@ -33,7 +33,7 @@ from concoord_ray.roles.wire import decode, encode
 
 logger = logging.getLogger(__name__)
 
-#: The largest command for the fast path. A longer one is for the loop, where urgent frames can overtake it.
+#: The largest command for the fast path. The client's loop sends larger ones, so that urgent frames can overtake them.
 _MAX_BYTES = 64 << 10
 #: A connection is opened after this many calls without one.
 _OPEN_AFTER_CALLS = 3
@@ -60,13 +60,13 @@ class FastConnection(BlockingConnection):
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
 
     def exchange(self, entry: Entry, *, readonly: bool, may_park: bool = False) -> Reply | Busy | None:
-        """Send an entry and return its reply; ``Busy`` if the replica did not take it, None if the reply is late.
+        """Send an entry and return its reply; ``Busy`` if the replica refused the entry, None if the reply is late.
 
-        The reply is late after ``PATIENCE_S``. In a Ray task, that of a call that ``may_park`` is late after
-        ``KEEP_CPU_S``.
+        The reply is late after ``PATIENCE_S``. If ``may_park`` is set and the caller is a Ray task, it is late after
+        only ``KEEP_CPU_S``.
 
-        Raises OSError if the connection fails, or the replica does not lead: it may have taken the entry before it lost
-        its leadership.
+        Raises OSError if the connection fails, or if the replica says that it does not lead. The entry may still be
+        executed then, since the replica may have accepted it while it was the leader.
         """
         began_s = time.monotonic()
         self._late_at_s = began_s + _LATE_S
@@ -112,7 +112,7 @@ class FastPath:
         self._on_loop = on_loop
         #: The connection, while no call uses it.
         self._free: deque[FastConnection] = deque()
-        #: A weak reference: a connection that an interrupted call has dropped closes itself.
+        #: A weak reference to the connection. If an interrupted call drops the connection, it is freed and so closed.
         self.connection: Callable[[], FastConnection | None] = lambda: None
         self._open_at_s = 0.0
         self._calls_without = 0
@@ -162,7 +162,7 @@ class FastPath:
         if not isinstance(reply, Reply):
             call.may_be_sent = False
             return False
-        if reply.outcome is not REFUSED:  # The loop handles a refusal: it gets the same answer again.
+        if reply.outcome is not REFUSED:  # The loop sends a refused call again, and handles the same refusal.
             self._tracker.answered(call, reply)
         return True
 

@@ -7,7 +7,7 @@ arrives, the client posts it to the task (``GatewayClient``). The client stores 
 If the gateway dies, Ray runs the tasks again, and the clients post again.
 
 An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
-and a worker disconnects when it runs no task that uses the ensemble.
+and a Ray worker disconnects from the gateway when it runs no task that uses the ensemble.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _POLL_INTERVAL_S = 0.02
 #: Longest interval between a client's ``RefUpdate`` messages, and the interval of the gateway's search for orphaned
 #: mailboxes.
 _UPDATE_INTERVAL_S = 1.0
-#: A mailbox is given up when it has belonged to no connected client for this long.
+#: A mailbox is discarded when it has belonged to no connected client for this long.
 _ORPHANED_AFTER_S = 15.0
 #: An upper bound for the size of a key in a message.
 _KEY_BYTES = 64
@@ -77,7 +77,7 @@ class _Mailbox:
 
 
 class GatewayRole(LeaderClient):
-    """The gateway of one node. Its only requests to the leader end the sessions of dead processes."""
+    """The gateway of one node. It sends requests to the leader only to end the sessions of dead processes."""
 
     def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
         super().__init__(boot, host, discovery)
@@ -89,7 +89,7 @@ class GatewayRole(LeaderClient):
         #: The connected clients, with the time of each one's last ``RefUpdate``.
         self._clients: dict[Member, float] = {}
         self._watches = Watches(_WATCHED_PROCESSES, self._client_died)
-        #: Sessions of processes that have died, by the number of the entry that ends each.
+        #: Sessions of processes that have died, by the seq of the unanswered ``ExpireSession`` entry for each.
         self._dying: dict[int, int] = {}
         #: The first message to each new client. It is None once the gateway retires.
         self._greeting: Serving | ShuttingDown | None = Serving()
@@ -114,10 +114,11 @@ class GatewayRole(LeaderClient):
     async def post(self, key: str, result: Result, token: object) -> None:
         """Deliver a result that contains handles to the ``collect`` task with this key.
 
-        ``token`` is an ObjectRef that keeps the result's unnamed objects alive. Ray counts it only if it travels in a
-        Ray call, so such a result cannot come over the client's connection.
+        ``token`` is an ObjectRef that keeps the result's unnamed objects alive. Ray counts a reference only if it is
+        passed in a Ray call, so such a result cannot come over the client's connection.
 
-        Returns only when the ref has resolved, so that Ray repeats this call too if the gateway dies before.
+        Returns only when the ``collect`` task's ref has resolved. If the gateway dies before that, Ray therefore runs
+        this call again, together with ``collect``.
         """
         mailbox = self._mailbox(key)
         mailbox.result, mailbox.token = result, token
@@ -139,7 +140,7 @@ class GatewayRole(LeaderClient):
             mailbox.is_ready.set()
 
     async def alone(self) -> None:
-        """Wait, for a limited time, until no client is connected and no task waits."""
+        """Wait until no client is connected and no ``collect`` task waits, for at most ``CLOSE_TIMEOUT_S``."""
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
         while (self._clients or self._collecting) and time.monotonic() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -218,8 +219,8 @@ class GatewayRole(LeaderClient):
     def _discard_orphans(self, now_s: float) -> None:
         """Discard the ``_Mailbox`` of each call whose client has long been disconnected.
 
-        A mailbox whose client is unknown stays while any connected client is silent, since it may belong to that
-        client.
+        A mailbox whose client is unknown may belong to a connected client that has not announced it yet. So it is
+        discarded only once every connected client has been heard from since the mailbox was ``_ORPHANED_AFTER_S`` old.
         """
         all_heard_at_s = min(self._clients.values(), default=now_s)
         for key, mailbox in list(self._mailboxes.items()):
@@ -279,7 +280,7 @@ class GatewayClient:
         self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
 
     def served_by(self, gateway: Member) -> None:
-        """Note that a gateway has accepted this process's connection.
+        """Start to use a gateway that has accepted this process's connection.
 
         The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
         """
@@ -300,7 +301,8 @@ class GatewayClient:
     def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
         """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
 
-        If the result contains handles, ``send_by_ray`` is called instead. It must lead to ``GatewayRole.post``.
+        If the result contains handles, ``send_by_ray`` is called instead. It must deliver the result by a Ray call of
+        ``GatewayRole.post``.
         """
 
         def ended(call: PendingCall) -> None:
@@ -331,7 +333,7 @@ class GatewayClient:
         resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
         self._sent_by_ray.difference_update(resolved)
         for key in resolved:
-            if self.calls.pop(key, None) is None:  # Its ``add`` is still on its way to the loop.
+            if self.calls.pop(key, None) is None:  # ``add`` has not run for this key yet: retry at the next tick.
                 self.resolved.append(key)
         pending, self._to_announce = [key for key in self._to_announce if key in self.calls], []
         if self.member is not None and (pending or resolved or now_s >= self._update_at_s):
@@ -375,9 +377,9 @@ class Watches:
     A killed process sends nothing, so its locks would stay held for its session's TTL. But the kernel makes a
     process's pidfd readable when the process ends. So each client tells its node's gateway its pid.
 
-    Invariant: no session ends on a guess. A process is watched only if its start time is the one that it reported, so
-    neither a reused pid nor a pid of another namespace is mistaken for it. If a process cannot be watched, its session
-    ends with its TTL.
+    Invariant: ``died`` is called only if the client's process has certainly ended. A process is watched only if its
+    start time is the one that the client reported, so neither a reused pid nor a pid of another namespace is mistaken
+    for the client. If a process cannot be watched, its session ends with its TTL.
     """
 
     def __init__(self, limit: int, died: Callable[[int], None]) -> None:

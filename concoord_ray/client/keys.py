@@ -1,7 +1,7 @@
 """The caller's side of idempotency keys: check a key, and compute the fingerprint of a call's arguments.
 
 The pickles of equal arguments differ between processes, so the ensemble cannot compare them. It compares fingerprints
-instead. The caller computes these, so all replicas see the same.
+instead. The caller computes the fingerprint, so all replicas see the same one.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def check_key(key: Any, method: str, flags: int) -> None:
 def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
     """Return the ``CallKey`` for a call of an object's method.
 
-    It does not matter whether an argument is given by position or by name, nor whether a plain default is spelled out.
+    The fingerprint is the same whether an argument is given by position or by name. It is also the same whether a
+    default value of one of the ``PLAIN_TYPES`` is passed or left out.
+
     Raises IdempotencyError if the arguments have no fingerprint.
     """
     signature = _signature(info.about.help.get(method), info.class_name, method)
@@ -69,9 +71,10 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
 
 
 def _instead(value: Any) -> list[Any] | None:
-    """Represent a handle by its object's id, and a class by its bare name.
+    """Return what stands for a handle or a class in a fingerprint, or None for any other value.
 
-    The id of the ensemble changes in a recovery. The module of a class depends on how its file was started.
+    For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
+    name without the module, since the module's name depends on how its file was started.
     """
     if isinstance(value, type):
         return ["handle" if issubclass(value, Reference) else value.__name__]

@@ -64,13 +64,13 @@ class LeaderClient(ParticipantOwner):
         )
 
     def _other_version(self) -> ConfigurationError | None:
-        """Return the error for calls if members refuse this process for its version of the protocol or of Python."""
+        """Return an error if a member refuses this process because of its protocol or Python version, else None."""
         found = next((each for each in self.participant.links.refusals() if isinstance(each, OtherVersion)), None)
         name = self.participant.boot.name
         return None if found is None else ConfigurationError(f"This process cannot use the ensemble {name!r}: {found}")
 
     def kept(self, message: Kept) -> None:
-        """Note that the leader has renewed a lease."""
+        """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
 
     def perform(self) -> None:
         """Send what the request sender has queued, and report the calls that ended."""
@@ -119,7 +119,7 @@ class LeaderClient(ParticipantOwner):
 
     @override
     def connected(self, member: Member) -> None:
-        """Note a new connection. If it is to a replica, that replica's first message will say whether it leads."""
+        """Register a new connection if it is to a replica. That replica's first message will say whether it leads."""
         if member.role is Role.REPLICA:
             self._replicas[member.index] = member
             self.requests.connected(member.index, time.monotonic())

@@ -1,7 +1,7 @@
 """The client's side of exactly-once execution: request numbers, leader tracking, retries and keepalives.
 
-This module does no I/O: ``tracker`` and ``gateway`` give it events and send its messages. Requests to replicas are
-retried here and nowhere else.
+This module does no I/O: ``tracker`` and ``gateway`` give it events and send its messages. A request is sent again
+here until it is answered or fails. After a failure, those two modules decide whether to submit it anew.
 
 Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its
 acknowledgements are attached to another request, so none is lost.
@@ -14,9 +14,10 @@ After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost``
 is safe), else with ``OutcomeUnknown``.
 
 A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
-One of them is sent for each reply that arrives. In addition several are sent every ``retransmit_interval_s``: their
-number doubles if the leader accepted all of the last ones, and is halved otherwise. Waiting requests fail, with
-``Overloaded``, only if the leader answers none for ``quorum_timeout_s``.
+One of them is sent for each reply that arrives. In addition, a round of several is sent every
+``retransmit_interval_s``. A round is twice as large as the last if the leader has refused no request since then, and
+half as large otherwise. While there is a leader, waiting requests fail only if it answers nothing but ``Busy`` for
+``quorum_timeout_s``: with ``Overloaded``, or with ``OutcomeUnknown`` if an earlier leader may have executed them.
 """
 
 from __future__ import annotations
@@ -72,12 +73,15 @@ def _unreachable() -> Absence:
 class Leadership:
     """The leading replica, as far as a client or gateway can tell. ``leader`` is its index, None if there is none.
 
-    A replica leads if it says so itself. If several say so, the one that said it last leads. A leader that is silent
-    for ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as gone: its process or
-    machine hangs. It is probed before that, because a healthy leader is silent too while all calls are parked. When a
-    silent leader sends a message it leads again, unless the message says otherwise. While no replica leads, all
-    replicas are probed, since an announcement may have been lost. Followers are also probed if the leader has left a
-    probe unanswered: one of them then takes over.
+    A replica leads if it says so itself. If several say so, the one that said it last leads.
+
+    A leader that is silent for ``quorum_timeout_s`` on an open connection, while a call waits for its answer, counts as
+    gone: its process or machine hangs. A healthy leader is silent too while all calls are parked, so the leader is
+    first probed: it is sent a ``KeepAlive`` to answer. When a silent leader sends a message it leads again, unless the
+    message says otherwise. If ``election_timeout_s`` is the longer timeout, it limits the silence instead.
+
+    While no replica leads, all replicas are probed, since an announcement may have been lost. If the leader has left a
+    probe unanswered, the followers are probed too, which makes one of them take over.
     """
 
     def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
@@ -91,14 +95,14 @@ class Leadership:
         self._silent: dict[int, None] = {}
         #: Connected replicas that have not said yet whether they lead.
         self._unheard: dict[int, None] = {}
-        #: Connected followers: their leader, and whether they reach a majority of acceptors.
+        #: For each connected follower: the replica that it follows, and whether it reaches a majority of acceptors.
         self._following: dict[int, tuple[int | None, bool]] = {}
         self._leaderless_since_s = now_s
         #: Time of the leader's last message, or when a call began to wait for it.
         self._heard_at_s = now_s
         self._probed_at_s = now_s
         self._ticked_at_s = now_s
-        # Not earlier than the leader's own peers would suspect it.
+        # A client must not give up on a silent leader sooner than the followers would.
         self._silent_after_s = max(config.quorum_timeout_s, config.election_timeout_s)
 
     def leaderless_s(self, now_s: float) -> float:
@@ -106,7 +110,7 @@ class Leadership:
         return 0.0 if self.leader is not None else now_s - self._leaderless_since_s
 
     def connected(self, index: int, now_s: float) -> None:
-        """Note a new connection to a replica, perhaps a new incarnation: forget what it said before."""
+        """Record a new connection to a replica. Forget what the replica said before: it may be a new incarnation."""
         self.gone(index, now_s)
         self._unheard[index] = None
 
@@ -146,9 +150,9 @@ class Leadership:
             self._choose(now_s)
 
     def keeps(self, index: int, now_s: float) -> None:
-        """Note that a replica renewed a lease.
+        """Record that a replica has renewed a lease, and treat it as the leader if no leader is known.
 
-        Only a leader does that, so if no leader is known, this replica's announcement was lost.
+        Only a leader renews leases, so in that case its ``Leading`` message must have been lost.
         """
         self.heard(index, now_s)
         if self.leader is None:
@@ -219,11 +223,11 @@ class Leadership:
         )
 
     def _choose(self, now_s: float) -> None:
-        """Follow the latest replica that says that it leads.
+        """Set ``leader`` to the replica that has most recently said that it leads.
 
-        When that replica stops leading, the replica that announced itself before it is followed again. The reason: a
-        leader that lost its majority may have announced itself later than its successor, and the successor does not
-        announce itself twice.
+        When that replica stops leading, ``leader`` falls back to the replica that said so before. This is needed
+        because a deposed leader's announcement may arrive after the new leader's, and the new leader does not announce
+        itself twice.
         """
         leader = next(reversed(self._leading), None)
         if leader == self.leader:
@@ -301,7 +305,7 @@ class RequestSender:
         self._was_refused = False
         #: Acknowledgements of entries that were given up, with their sessions.
         self._lost_acks: list[tuple[int, Acks]] = []
-        #: Since when the leader has only answered that it is busy.
+        #: The time since which the leader has answered nothing but ``Busy``; None if it has sent a reply since.
         self._busy_since_s: float | None = None
 
     @property
@@ -311,7 +315,7 @@ class RequestSender:
 
     @property
     def in_the_way(self) -> str:
-        """The slow method behind which calls wait, as far as the leader has said; else empty."""
+        """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
         return self._in_the_way.get(self.leader, "")
 
     def leaderless_s(self, now_s: float) -> float:
@@ -325,7 +329,8 @@ class RequestSender:
     def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
 
-        A request that is pending already starts again, and still counts as sent.
+        If the same request is pending already, its timeout starts again, and its earlier sends still count for
+        ``may_have_run``.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self._max_payload_bytes:
@@ -355,7 +360,11 @@ class RequestSender:
         return pending is not None and pending.may_have_run
 
     def is_catching_up(self, seq: int, since_s: float) -> bool:
-        """Return whether the leader has answered a command before ``seq`` lately, and no slow method holds it up."""
+        """Return whether the leader is still working through this process's commands that precede ``seq``.
+
+        That is so if the last reply arrived at ``since_s`` or later and was for a lower seq, and the leader reports no
+        slow method.
+        """
         return self._replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
 
     def forget(self, session: int, seq: int) -> None:
@@ -365,7 +374,7 @@ class RequestSender:
             self.drop(pending.message.entry)
 
     def take_lost_acks(self, session: int) -> list[Acks]:
-        """Return the acknowledgements of entries that were given up: they may not have reached the log."""
+        """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
         lost, self._lost_acks = self._lost_acks, []
         return [acks for owner, acks in lost if owner == session]
 
@@ -531,16 +540,17 @@ class RequestSender:
 #: The time after which a reply is acknowledged by a command of its own, if no later call has carried the
 #: acknowledgement.
 ACKNOWLEDGE_INTERVAL_S = 0.5
-#: The same with ``storage=``, where each such command costs every acceptor a synced write of several pages.
+#: The interval is longer with ``storage=``, where each such command costs every acceptor a synced write of several
+#: pages.
 _STORED_ACKNOWLEDGE_INTERVAL_S = 2.0
 
 
 class ClientSession:
     """This process's session in one ensemble. ``id`` is None until the log has opened it.
 
-    Any thread may number and acknowledge. There is no lock, only steps that are atomic by themselves: the garbage
-    collector may run a user's finalizer between any two steps, and a finalizer that makes a call would deadlock on a
-    lock.
+    Any thread may call ``entry`` and ``acknowledge``. These use no lock, only steps that are atomic by themselves: the
+    garbage collector may run a user's finalizer between any two steps, and a finalizer that makes a call would deadlock
+    on a lock.
     """
 
     def __init__(self, requests: RequestSender, config: Config, *, nonce: int, description: str, now_s: float) -> None:
@@ -550,13 +560,13 @@ class ClientSession:
         self._description = description
         self._seqs = itertools.count(1)
         self._reads = itertools.count(-1, -1)
-        #: Ranges of calls whose acknowledgement is still to be sent.
+        #: The seqs whose acknowledgement is still to be sent, as ranges (first, last).
         self._unacknowledged: deque[tuple[int, int]] = deque()
         self._acknowledge_at_s: float | None = None
         self._acknowledge_after_s = _STORED_ACKNOWLEDGE_INTERVAL_S if config.storage else ACKNOWLEDGE_INTERVAL_S
         self._keep_alive_at_s = now_s
         self._keep_alive_interval_s = config.session_ttl_s / 10
-        #: The lease is shorter than the TTL: the leader needs the rest to notice the expiry and to log it.
+        #: The lease is one heartbeat shorter than the TTL. The leader needs that time to notice the expiry and log it.
         self.lease_s = config.session_ttl_s - config.heartbeat_interval_s
         #: The lease was renewed at this moment or later.
         self._kept_at_s = now_s
@@ -564,9 +574,9 @@ class ClientSession:
     def open(self, now_s: float) -> None:
         """Ask the leader to open the session. ``is_opening`` recognizes the reply; pass its session id to ``opened``.
 
-        The locks of a killed process are free again within the TTL. The ensemble cannot tell it from a live process
-        that is silent, for example because it holds the GIL. Such a process is sure of its session only for the lease
-        less one keepalive interval.
+        The locks of a killed process are free again within the TTL. The ensemble cannot distinguish a killed process
+        from one that is only silent, for example while it holds the GIL. So a process can safely be silent only for
+        ``lease_s`` minus one keepalive interval.
         """
         opening = OpenSession(int(self.lease_s * 1e9), self._description)
         self._kept_at_s = now_s
@@ -588,7 +598,7 @@ class ClientSession:
         """
         if self.id is None:
             raise RuntimeError("the session is not open yet")
-        encoded = encode_message(command)  # First, since a failure must take neither a number nor acknowledgements.
+        encoded = encode_message(command)  # First, so that a failure uses up no seq and loses no acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
         return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded)

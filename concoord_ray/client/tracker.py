@@ -5,10 +5,12 @@ ARCHITECTURE.md draws the states. Invariants:
 - Calls are numbered and sent in the order in which they start.
 - A call that may have been granted something is acknowledged only after its caller has the result, or after the log
   has cancelled it: an acknowledged grant cannot be taken back.
-- A release, and the session's own commands, are retried until they are answered, whatever their callers were told.
+- A release is retried until it is answered, even if its caller has been given an error. So are the commands that the
+  tracker sends by itself, such as ``Cancel``.
 
 A method's own timeout, as in ``acquire(timeout=1)``, is an event in the log, and so waits for the executor like any
-call. If its answer is late, the tracker sends ``EndWait``. If that is not answered either, it gives the call up.
+call. If the call is still unanswered after that timeout, the tracker sends ``EndWait``. If ``EndWait`` is not answered
+either, the tracker gives the call up.
 
 All of this runs on the client's loop, except for the methods marked as callable from any thread.
 """
@@ -86,15 +88,17 @@ logger = logging.getLogger(__name__)
 IDLE_TICKS = 3
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
-#: The lease of a session whose cluster has stopped its run, and how long a client waits for the log to confirm it.
+#: When a run with an archive is stopped: the shortened lease that a client asks for, and how long the client waits for
+#: the log to confirm that lease.
 _LAST_LEASE_S = 2.0
 _LEAVE_TIMEOUT_S = 1.0
 
-#: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The rest is for timers that are
-#: late, and for waking the caller.
+#: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The remaining time allows for
+#: late timers, and for waking the caller.
 _GIVE_UP_AT = 0.9
-#: A call whose method's own timeout is over is checked this many times until then. Checks are counted, not seconds, so
-#: that time in which this process does not run, or holds the GIL, does not count.
+#: A call that is unanswered after its method's own timeout is given up after this many checks, which are spread over
+#: that share of ``cancel_timeout_s``. Counting checks instead of seconds leaves out any time in which this process does
+#: not run, or another thread holds the GIL.
 _WAIT_CHECKS = 5
 
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
@@ -142,8 +146,8 @@ class CallTracker(LeaderClient):
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
         #: has received all earlier calls too.
         self.newest: PendingCall | None = None
-        #: The Ray tasks that may hold something, each with the number of ticks in a row that found it not running. Any
-        #: thread may add a task.
+        #: The Ray tasks that may hold a grant, such as a lock. The value is the number of ticks in a row that found the
+        #: task not running. Any thread may add a task.
         self.tasks: dict[str, int] = {}
         #: Unnamed objects whose last handle is gone, to be reported at the next tick.
         self.unused: list[HandleRef] = []
@@ -158,11 +162,11 @@ class CallTracker(LeaderClient):
         self._on_stop = on_stop
         self._on_tick = on_tick
         self._session: ClientSession | None = None
-        #: The latest session, even if it has ended. The ensemble records under its number which unnamed objects this
-        #: process has handles of.
+        #: The id of the latest session, even if that has ended. Under this id the ensemble records the unnamed objects
+        #: for which this process has handles.
         self._last_session = OWN
-        #: Whether a session has expired while it held something, and no caller has been told yet. The next call then
-        #: fails with SessionExpired.
+        #: Whether a session has expired while it held a grant, and no caller has got an error for that yet. The next
+        #: call then fails with SessionExpired.
         self._must_report_loss = False
         #: The calls by state. ``_refused`` and ``_queued`` both have ``QUEUED`` calls; those in ``_refused`` started
         #: earlier.
@@ -171,8 +175,8 @@ class CallTracker(LeaderClient):
         self._sent: dict[Key, PendingCall] = {}
         self._answered: dict[PendingCall, None] = {}
         self._cancelling: dict[Key, PendingCall] = {}
-        #: ``SENT`` calls that have timed out, the earliest first, each with the time until which it waits for the log
-        #: to confirm the cancellation.
+        #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is given up if the log
+        #: has not confirmed its cancellation.
         self._timed_out: dict[PendingCall, float] = {}
         self._retry_at_s = 0.0
         #: During a shutdown, when to end the calls that are still unanswered.
@@ -205,7 +209,12 @@ class CallTracker(LeaderClient):
             call.timer = asyncio.get_running_loop().call_later(left_s, self.participant.fail_stop.step, expire)
 
     def time_out(self, call: PendingCall) -> None:
-        """Cancel a call whose caller still waits. The log decides whether it ends with its result or CallTimeout."""
+        """Handle a call whose deadline has passed while its caller still waits.
+
+        If the call may have been executed, send a ``Cancel``: the log then decides whether the call ends with its
+        result or with CallTimeout. Otherwise fail the call at once. A release is never cancelled: its caller gets
+        OutcomeUnknown, and the release is still retried.
+        """
         if call.ending is not None:
             return
         entry = call.entry
@@ -255,7 +264,8 @@ class CallTracker(LeaderClient):
         else:
             done()
 
-    # Callable from any thread: the fast path takes a call from ``NEW`` to ``ANSWERED`` or ``DONE`` with these.
+    # Callable from any thread. The fast path uses these methods to move a call from ``NEW`` to ``ANSWERED``
+    # or ``DONE``.
 
     @property
     def session_id(self) -> int | None:
@@ -281,8 +291,8 @@ class CallTracker(LeaderClient):
     def answered(self, call: PendingCall, reply: Reply) -> None:
         """End a call that was executed.
 
-        The reply is acknowledged now, unless it may carry a grant: then it is acknowledged once the caller has taken
-        the result.
+        The reply is acknowledged now, unless it may carry a grant: then it is acknowledged once the caller has
+        received the result (``PendingCall.is_taken``).
         """
         if call.flags & PARKS and call.ending is None:
             call.state, self._answered[call] = ANSWERED, None
@@ -311,7 +321,7 @@ class CallTracker(LeaderClient):
     def _send(self, call: PendingCall) -> None:
         """Make a call ``SENT``, or ``QUEUED`` until there is a session."""
         command = call.command
-        if type(command) is Keep and self._last_session != OWN:  # Handles outlive sessions: use none.
+        if type(command) is Keep and self._last_session != OWN:  # Sent without a session: handles outlive sessions.
             command = msgspec.structs.replace(command, session=self._last_session)
             call.entry = Entry(0, secrets.randbits(62) + 1, (), encode_message(command))
         entry = call.entry or self.number(call)
@@ -442,10 +452,14 @@ class CallTracker(LeaderClient):
             call.wait_timer = asyncio.get_running_loop().call_later(after_s, self.participant.fail_stop.step, check)
 
     def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
-        """Handle a call that is unanswered although its method's own timeout is over. ``checks`` includes this one.
+        """Check a call that is unanswered although its method's own timeout is over.
 
-        Once its ``end_wait`` is executed, the call may wait on for something else, as ``Condition.wait`` does for its
-        lock. While the call or its ``end_wait`` is only behind quick calls of this process, the count starts again.
+        Send an ``EndWait`` for the call, and give the call up when ``checks`` reaches ``_WAIT_CHECKS``. ``checks``
+        counts the checks including this one, and ``end_wait`` is the ``EndWait`` if one was sent already.
+
+        The checks stop once ``end_wait`` is executed, since the call may then wait for something else, as
+        ``Condition.wait`` does for its lock. The count restarts as long as the leader is still answering earlier calls
+        of this process, and reports no slow method (``RequestSender.is_catching_up``).
         """
         if end_wait is not None and end_wait.state is DONE:
             return
@@ -459,7 +473,7 @@ class CallTracker(LeaderClient):
         self._watch_wait(call, self._check_interval_s, checks, end_wait)
 
     def _give_up(self, call: PendingCall) -> None:
-        """Fail a call that has timed out, and say what is in its way. Cancel it if it may have been executed."""
+        """Fail a call that has timed out, with an error that says what delayed it. Cancel it if it may have run."""
         requests, entry = self.requests, call.entry
         why = "concoord.status() shows the leader and what it is executing."
         if requests.leader is None:
@@ -527,7 +541,7 @@ class CallTracker(LeaderClient):
             self._send(call)
 
     def _expired(self, call: PendingCall | None, refusal: Reply) -> bool:
-        """Forget a session that has ended. Return True if it held nothing, so that no caller has to be told."""
+        """Forget a session that has ended. Return True if it held nothing, so that no caller needs an error."""
         is_harmless: bool = decode_refusal(refusal.payload).was_idle
         if refusal.session == self.session_id:
             self._session, self._must_report_loss = None, not is_harmless
@@ -536,10 +550,11 @@ class CallTracker(LeaderClient):
         return is_harmless
 
     def _leave(self) -> None:
-        """Start no more calls, since this cluster's run is being stopped, and end the others.
+        """Refuse new calls and end the unfinished ones, since this cluster's run is being stopped.
 
-        With an archive the session outlives the run. So its lease is cut short, or callers in the next cluster would
-        wait long for what it holds. The answer to that follows the answers to all calls in flight.
+        With an archive the session outlives the run, so callers in the next cluster would wait long for its locks. The
+        client therefore first shortens its lease, and waits up to ``_LEAVE_TIMEOUT_S`` for the reply to that
+        ``SetLease``. That reply comes after the replies to the calls in flight.
         """
         if self.is_gone:
             return
@@ -572,7 +587,7 @@ class CallTracker(LeaderClient):
             self.gone()
             return
         taken = [call for call in self._answered.copy() if call.is_taken]
-        self._on_tick()  # It may cancel some of them.
+        self._on_tick()  # Its finalizers may cancel calls in ``taken``.
         for call in taken:
             if call.state is ANSWERED:
                 del self._answered[call]
@@ -596,7 +611,7 @@ class CallTracker(LeaderClient):
 
     @property
     def is_busy(self) -> bool:
-        """Whether this process may hold something, so that a gateway should watch it."""
+        """Whether this process may hold a grant, such as a lock. If so, a gateway should watch for its death."""
         return calls.is_resident() or 0 in self.tasks.copy().values()
 
     def _give_up_timed_out(self, now_s: float) -> None:

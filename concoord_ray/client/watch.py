@@ -1,4 +1,4 @@
-"""The iterator that ``watch()`` returns: a loop of ``changes`` calls, each of which waits in the object's history."""
+"""The iterator that ``watch()`` returns: a loop of ``changes`` calls, each of which parks until there is a change."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from concoord_ray.runtime.signatures import seconds_of
 K = TypeVar("K")
 V = TypeVar("V")
 
-#: A watch asks for as many changes as its user takes in a second, within these bounds. So a fast user catches up with
-#: a burst in few calls, and a slow one still asks often enough to count as an active reader.
+#: Each ``changes`` call asks for as many changes as the user consumes in a second, within these bounds. So a fast user
+#: catches up with a burst in few calls, and a slow one still calls often enough to count as an active reader.
 _FEWEST, _MOST = 100, 10_000
 
 
@@ -63,7 +63,11 @@ class _WatchByCalls(Watch[K, V]):
 
     @contextlib.contextmanager
     def _asking(self) -> Iterator[tuple[Client, Call]]:
-        """Give the call for the next changes. If its result is too large, the next call asks for fewer."""
+        """Yield the client and the next ``changes`` command, for a ``with`` block that makes the call.
+
+        If the block raises ResultTooLarge, the error is suppressed and later commands ask for fewer changes, unless
+        this command asked for only one.
+        """
         began_s, wait_s = time.monotonic(), seconds_of(self._timeout_s)
         per_s = self._count / max(began_s - self._received_s, 1e-6)
         limit = min(max(_FEWEST, int(per_s)), self._most)

@@ -109,7 +109,7 @@ def _head_of(nodes: Mapping[str, Any]) -> str | None:
 def look_for_autoscaler() -> bool:
     """Record whether the cluster has an autoscaler, which only a process on the head can see.
 
-    Return whether that is recorded now. Until it is, ``find_nodes`` describes a cluster without an autoscaler.
+    Return False if the GCS still lacks that record. Until the record exists, ``find_nodes`` assumes no autoscaler.
     """
     head_id = _head_of(alive_nodes())
     if head_id is None or records.find_monitor_mode(head_id) is not None:
@@ -230,7 +230,7 @@ class RayDiscovery(Discovery):
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
         self._is_member = boot.role not in (Role.CLIENT, Role.GATEWAY)
-        #: The run whose registries were last returned.
+        #: The id of the run whose registries ``registries`` returned last.
         self._run_id: str | None = None
         #: Set when the first view has been announced. ``view`` then reads it without waiting for its next poll.
         self.view_announced = asyncio.Event()
@@ -359,8 +359,8 @@ class RoleActor:
     Ray does not restart an actor whose constructor has raised. So when a role cannot start, usually because of its
     disk, the constructor returns, the actor tries again in the background, and ``describe`` returns the reason.
 
-    Every caller imports this module, since it asks the registry's actor for addresses. So the methods import for
-    themselves what only a member needs.
+    Every caller imports this module, to ask the registries' actors for addresses. So modules that only a member needs
+    are imported inside the methods.
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
@@ -476,7 +476,7 @@ class RoleActor:
             await asyncio.to_thread(shutil.rmtree, own.parent if is_shutdown else own, ignore_errors=True)
 
     async def save(self, slot: int) -> None:
-        """Before an orderly stop, bring the disk of this acceptor or replica up to date, with all slots below this."""
+        """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""
         if self._role is not None and self._role.participant.fault is None:
             await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
 
@@ -518,7 +518,7 @@ class ReplicaActor(RoleActor):
         await super().__init__(boot, revive)
 
     async def replay(self, key: str, saved: SavedState, timeout_s: float) -> bytes:
-        """Return the snapshot that saved state leads to. It is replayed on another thread, apart from the replica."""
+        """Replay ``saved`` on another thread, and return the resulting snapshot. The replica's state is not changed."""
         from concoord_ray.roles.replay import replay  # noqa: PLC0415
 
         work = replay(self._boot, saved, functools.partial(self._replays.__setitem__, key))
@@ -550,7 +550,7 @@ class ReplicaActor(RoleActor):
         (await self._replica()).end_run()
 
     async def archive_snapshot(self, slot: int) -> None:
-        """Have the archive get a snapshot with every slot below this one."""
+        """If this replica leads, have it write a snapshot to the archive that covers every slot below ``slot``."""
         (await self._replica()).archive_snapshot(slot)
 
     async def hand_over(self, index: int) -> bool:
@@ -579,9 +579,10 @@ class GatewayActor(RoleActor):
         return await gateway.collect(str(self._context.get_task_id()))
 
     async def post(self, key: str, result: Result, tokens: list[object]) -> None:
-        """Deliver a result to the ``collect`` task with this id.
+        """Deliver a result to the ``collect`` task whose id is ``key``.
 
-        The token is in a list, or Ray would pass its value.
+        ``tokens[0]`` is the ObjectRef that keeps the result's unnamed objects alive. It is wrapped in a list, because
+        Ray would otherwise replace the ObjectRef by its value.
         """
         await (await self._gateway()).post(key, result, tokens[0])
 
@@ -661,7 +662,7 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     Return None, and change nothing, if the layout is no longer the recorded one.
 
     Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
-    a slow caller never stops an actor that a later layout has started.
+    a slow process never stops an actor that a later layout has started.
     """
     groups, prefix = _groups_of(plan, layout), f"{plan.group_name}:members:"
     running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
@@ -694,7 +695,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     """Kill the actors that are not in ``kept``.
 
     Actors that the layout no longer names close their connections first. A killed process still answers for a moment,
-    so the leader could otherwise take it into a view just before it disappears.
+    so the leader could otherwise add that member to a view just before the process disappears.
     """
     members = layout.members(plan.config)
     if former := [actor for member, actor in running.items() if member not in members]:
@@ -712,7 +713,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
 def save_storage(plan: Plan) -> None:
     """In a run with ``storage=``, stop serving, and wait until every member's disk has all that was acknowledged.
 
-    Members that do not answer are left out. The acceptors' disks have those slots in any case.
+    Members that do not answer are skipped. The acceptors' disks have the acknowledged slots in any case.
     """
     members = [member for member in running_members(plan) if member[0] is not Role.REGISTRY]
     found = {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
@@ -766,7 +767,7 @@ _spared: set[str] = set()
 
 
 def spare(actor_name: str) -> None:
-    """Have ``kill`` skip an actor in this process. So an actor can stop the run that it belongs to."""
+    """Make this process's calls of ``kill`` skip an actor, so that the actor can stop its own run and survive."""
     _spared.add(actor_name)
 
 
@@ -800,7 +801,7 @@ def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExce
 def snapshot_of(plan: Plan, index: int, applied_slot: int, timeout_s: float) -> bytes:
     """Return a replica's snapshot that has the effects of every slot below ``applied_slot``.
 
-    Raises ``RayError`` if there is none in time, ConfigurationError if there is no such replica.
+    Raises ``RayError`` if no snapshot arrives in time, ConfigurationError if there is no such replica.
     """
     try:
         actor = ray.get_actor(plan.actor_name(Role.REPLICA, index), namespace=NAMESPACE)
@@ -837,7 +838,7 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
         "memory": None,
         "enable_task_events": False,
         "max_task_retries": -1,
-        # More than the number of calls that can wait. Otherwise they could block the call that would wake them.
+        # Above the number of ``collect`` tasks that can wait. Otherwise they could block the call that would wake them.
         "max_concurrency": min(
             4 * max(plan.config.max_parked_calls, plan.config.max_calls_per_process, 200_000), 1 << 30
         ),

@@ -47,7 +47,8 @@ _ASK_AGAIN_S = 0.5
 class Attachment:
     """This process's connection to one ensemble."""
 
-    #: Set only for ``testing.local()``: makes a call's ObjectRef without Ray, given a function to run at its end.
+    #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
+    #: function to run when the call has ended.
     make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
 
     def __init__(
@@ -77,7 +78,8 @@ class Attachment:
         if inherited is not None:
             self.client.learn(inherited)
         self.client.start()
-        #: The methods, by name, that have returned a large result or handles to a driver's ``.remote()`` call.
+        #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
+        #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()
         #: The gateway that this process last used, and its actor handle.
         self._gateway: tuple[Member | None, Any] = None, None
@@ -102,7 +104,7 @@ class Attachment:
         return own_refs()
 
     def gateway(self) -> Any:
-        """Return the actor of this node's gateway, for the ref of a call that has started.
+        """Return the actor of this node's gateway, which is to supply the ObjectRef of a call that has already started.
 
         Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
         refs, but a gateway with a connected client stays.
@@ -123,7 +125,7 @@ class Attachment:
                 client.on_loop(link.use)
                 self._start_gateway()
             sleeper.sleep(_POLL_S)
-        if client.is_closed:  # It may have left the gateway before it knew of this call.
+        if client.is_closed:  # The client may have left the gateway before this call got its ref.
             raise client.tracker.closed_error(may_have_run=True)
         if member is None or member != self._gateway[0]:
             self._gateway = member, self._find_or_start_gateway()
@@ -167,7 +169,7 @@ _stand_ins: list[Attachment] = []
 
 @contextlib.contextmanager
 def standing_in(attachment: Attachment) -> Iterator[None]:
-    """Let an attachment be the one to every ensemble, whatever its name, within the block."""
+    """Make ``find_attachment`` return ``attachment`` for every ensemble name, within the ``with`` block."""
     _stand_ins.append(attachment)
     try:
         yield
@@ -181,7 +183,7 @@ def stand_in() -> Attachment | None:
 
 
 def check_has_members(what: str) -> None:
-    """Raise ConfigurationError in a block of ``testing.local()``, where ``what`` would reach a real ensemble."""
+    """Raise ConfigurationError inside ``testing.local()``. ``what`` names an operation that needs a real ensemble."""
     if _stand_ins:
         raise ConfigurationError(
             f"{what} needs the members of a real ensemble, and this test has a local one. Use the fixture "
@@ -331,7 +333,7 @@ def name_callers() -> None:
         calls.name_callers_by(TASKS)
 
 
-name_callers()  # The first call of a task must have its name.
+name_callers()  # At import, so that even a task's first call is identified by that task.
 atexit.register(_detach_all)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_in_child)

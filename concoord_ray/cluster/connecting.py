@@ -23,7 +23,7 @@ _CONNECT_TIMEOUT_S = 5.0
 def connect(address: str) -> None:
     """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver.
 
-    Raises ConfigurationError if there is none, if it refuses this process, or if it has other TLS settings.
+    Raises ConfigurationError if there is no such cluster, or if it refuses this process or has other TLS settings.
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     found = find_cluster(address)
@@ -59,7 +59,7 @@ def _muted_stderr() -> Iterator[None]:
 def find_cluster(address: str) -> str:
     """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
 
-    ``ray.init`` alone would try such an address for many minutes. "auto" finds only a cluster in which this user has
+    ``ray.init`` would retry a dead address for many minutes. "auto" finds only a cluster in which this user has
     a node on this machine, because whoever runs a cluster can run code in its drivers.
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address

@@ -1,7 +1,7 @@
 """Bring the archives of a cluster up to date before a driver ends, because the cluster may end with it.
 
-A driver that has started its own Ray releases them. Any other driver waits until they have a snapshot of what it has
-done, and leaves the ensembles running.
+A driver that has started its own Ray stops the ensembles with archives, which releases those archives. Any other driver
+waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
 
 Ray has no hook that runs before ``ray.shutdown`` while Ray can still be used. So that function is wrapped, in processes
 that use an archive.
@@ -42,7 +42,7 @@ _watched_id = b""
 
 
 def watch_exit() -> None:
-    """Have ``ray.shutdown``, like the end of this process, bring all archives up to date first. Safe to repeat."""
+    """Arrange to bring all archives up to date before ``ray.shutdown`` or the end of this process. Safe to repeat."""
     global _watched_id  # noqa: PLW0603
     _watched_id = worker_id()
     _wrap_shutdown()
@@ -63,7 +63,10 @@ def _wrap_shutdown() -> None:
 
 
 def _is_in_environment() -> bool:
-    """Return whether every ensemble has an archive. A task may then start one without this process."""
+    """Return whether ``CONCOORD_ARCHIVE`` is set, which gives every ensemble an archive.
+
+    A task may then start an ensemble with an archive, even though this process has never used one.
+    """
     return bool(os.environ.get(variable_of("archive"), "").strip())
 
 
@@ -74,7 +77,8 @@ def _leave() -> None:
     if not (is_attached or _watched_id == worker_id() or _is_in_environment()):
         return
     is_last = _has_started_ray()
-    if not is_last and ray.get_runtime_context().namespace == records.NAMESPACE:  # The command only looks on.
+    # The ``concoord`` command uses this namespace. It only observes the ensembles, so it does not wait for an archive.
+    if not is_last and ray.get_runtime_context().namespace == records.NAMESPACE:
         return
     for plan in filter(None, map(records.find_plan, records.plan_names())):
         try:

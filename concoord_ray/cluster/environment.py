@@ -59,9 +59,10 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
 
 
 def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments: Any) -> Any:
-    """Return ``create(plan, *arguments)``, called where its actors inherit the members' environment.
+    """Call ``create(plan, *arguments)`` in a process that has the members' environment, and return the result.
 
-    Raises ConfigurationError.
+    That is this process if ``is_inheritable``, and else the reconciler. The actors that ``create`` starts inherit the
+    environment. Raises ConfigurationError.
     """
     return create(plan, *arguments) if is_inheritable(plan) else _ask(plan, "create", create, *arguments)
 

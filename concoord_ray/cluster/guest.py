@@ -36,20 +36,22 @@ from concoord_ray.protocol.saved import SavedState
 
 logger = logging.getLogger(__name__)
 
-#: How long a request for the secret waits for its answer, how often it is written again, and how often it looks.
+#: How long a guest waits for the host's secret, how often it repeats its request, and how often it checks for a reply.
 _ANSWER_TIMEOUT_S = 30.0
 _ASK_AGAIN_S = 5.0
 _LOOK_AGAIN_S = 0.25
-#: Interval of asking the members of a host that has stopped writing whether they still run.
+#: How often a guest checks whether its host's members still run, once the host has stopped writing to the archive.
 _PROBE_INTERVAL_S = 3.0
 #: The time for downloading and restoring the state. After it the guest tries again.
 _TAKEOVER_TIMEOUT_S = 3600.0
 
 
 def guest_run(name: str, config: Config, last: ChainLink, until_s: float) -> Run | None:
-    """Return a run that is a guest of the last link's owner. None means: look again.
+    """Return a new run that is a guest of the run that wrote the link ``last``, its host.
 
-    Raises ConfigurationError if the owner has another version, or has not handed over its secret by ``until_s``.
+    Return None if the host's secret was not obtained. The calling code should then read the archive again, and retry.
+
+    Raises ConfigurationError if the host has another version, or has not handed over its secret by ``until_s``.
     """
     chain = Chain(config.archive, name)
     if difference := _other_version(last):
@@ -102,7 +104,7 @@ def _host_of(link: ChainLink) -> HostRun:
 
 
 class Guest:
-    """Follows the archive for one guest. It may be interrupted at any point: a new instance goes on."""
+    """Watches the archive for one guest, and reacts to its last link. A new instance can resume after any crash."""
 
     def __init__(self, plan: Plan, host: HostRun) -> None:
         self._plan = plan
@@ -140,7 +142,7 @@ class Guest:
         return not ownership.members_answer(last) and self._chain.find(last.number + 1) is None
 
     def _follow(self, last: ChainLink) -> bool:
-        """Direct the clients to the last link's members. Return False if these have another secret."""
+        """Point the guest's clients at the members in ``last``. Return False if their secret is not the guest's."""
         if (host := _host_of(last)).registries:
             records.set_host(self._plan, host)
         if host.run_id != self._admitted_by and (secret := _ask_for_secret(self._chain, last)) is not None:
@@ -151,7 +153,10 @@ class Guest:
         return True
 
     def _outrank(self, last: ChainLink) -> None:
-        """Start the waiting members anew, with a higher generation, if a later guest has taken over first."""
+        """Restart the guest's members with a higher generation, unless theirs is already above that of ``last.owner``.
+
+        This is needed if a guest that started later than this one has taken the archive over first.
+        """
         if last.owner.generation < self._plan.generation:
             return
         plan = replace(self._plan, generation=next_generation((last.owner.generation,), time.time()))
@@ -190,7 +195,7 @@ class Guest:
 
 
 def build_replacement(plan: Plan, saved: SavedState | None = None) -> None:
-    """Start the run that has replaced a guest, or give it up. Safe to repeat after an interruption.
+    """Start the run that has replaced a guest, and remove that run if it cannot start. Safe to repeat if interrupted.
 
     ``saved`` is the archive's state, if that has been downloaded already.
     """

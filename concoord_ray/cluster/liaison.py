@@ -1,8 +1,8 @@
 """The liaison deals with other clusters on behalf of one run that has an archive. It is an actor on the head node.
 
-For the archive's owner it hands the secret to guests, ends the run in order when the cluster is about to end, and
-removes the run when another has taken the archive. For a guest it follows the archive, and takes over
-(``cluster.guest``).
+If its run owns the archive, the liaison hands the secret to guests, ends the run in order when the cluster is about to
+end, and removes the run when another run has claimed the archive. If its run is a guest, the liaison watches the
+archive, and takes over when the host ends (``cluster.guest``).
 
 It is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
 """
@@ -31,7 +31,7 @@ from concoord_ray.roles.directory import Boot
 logger = logging.getLogger(__name__)
 
 _ROUND_S = 0.5
-#: Interval of an owner's looks for a guest's request, and at its own leader's report.
+#: How often the liaison of a run that owns the archive checks for guests' requests, and reads its leader's report.
 _OWNER_INTERVAL_S = 2.0
 _TIMEOUT_S = 120.0
 
@@ -69,11 +69,11 @@ class Liaison:
         self._guest: Guest | None = None
         self._look_at_s = 0.0
         self._was_over = False
-        #: Whether this liaison has removed its run, and has to see to it that another follows.
+        #: Whether this liaison has to call ``_start_next`` once its run is gone, because it removed that run itself.
         self._owes_run = False
 
     def run(self) -> None:
-        """Work until the run is gone, and another has followed if one should."""
+        """Loop until this liaison's run is gone and, if a new run should replace it, that run has been started."""
         told = ""
         while True:
             try:
@@ -88,7 +88,7 @@ class Liaison:
             time.sleep(_ROUND_S)
 
     def _round(self) -> bool:
-        """Do what is due, and return whether there may be more to do."""
+        """Run one iteration of the loop. Return False if the liaison has finished and should exit."""
         plan, run = self._plan, records.find_run(self._plan)
         if run is None:
             self._finish_replacement()
@@ -108,7 +108,8 @@ class Liaison:
 
     def _serve_owner(self, run: Run) -> None:
         plan, report = self._plan, ownership.find_report(self._plan)
-        # A process that is stopping the run gets one interval to finish that itself. A guest here is being stopped.
+        # Remove the run only if it is over in two checks in a row, so that a process that is stopping it has time to
+        # finish. A guest gets here only while it is being stopped.
         was_over, self._was_over = self._was_over, run.is_guest or (report is not None and report.is_over)
         if was_over and self._was_over:
             self._owes_run = run.phase is Phase.RUNNING
@@ -117,7 +118,7 @@ class Liaison:
             logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
     def _finish_replacement(self) -> None:
-        """Start the run that has replaced this guest, if the liaison was restarted in the middle of that."""
+        """Start the run that has replaced this guest, if a restart of the liaison has interrupted that start."""
         run = records.find_record(self._plan.name).run
         if run is not None and run.plan.replaced_guest == self._plan.run_id:
             self._owes_run = True
@@ -125,7 +126,7 @@ class Liaison:
                 build_replacement(run.plan)
 
     def _start_next(self) -> bool:
-        """Make this cluster a guest of the archive's new owner, unless it has a run. Return False to try again."""
+        """Start a guest of the archive's new owner, unless the name has a run here already. Return False to retry."""
         plan, until_s = self._plan, time.monotonic() + _TIMEOUT_S
         held = records.find_record(plan.name)
         if held.plan is not None:

@@ -48,8 +48,8 @@ class Lifeline:
     the sender when none is left. The sender may then stop keeping the object. If the sender dies before that, the
     object is kept until it is deleted.
 
-    Handles that are pickled in another way, to a file or with the code of a remote function, are not counted, nor are
-    those of a process that forks. Their objects too are kept until they are deleted.
+    Ray cannot count handles that are pickled in another way (to a file, or with the code of a remote function), or that
+    a forked child inherits. The objects of such handles are also kept until they are deleted.
     """
 
     __slots__ = (
@@ -92,8 +92,9 @@ class Lifeline:
 
         This runs before each call, and does not wait for the reply.
 
-        Before a process has a session this does nothing, so a task that makes a single call causes no extra command:
-        the token keeps the object alive meanwhile. ``at_once`` is for a handle that has no such token.
+        Before the process has a session this does nothing, so a task that makes a single call causes no extra command.
+        The token that came with the handle keeps the object alive meanwhile. ``at_once`` records the handle even
+        without a session, and is used for the handles in a call's result.
         """
         if self._received_token is None or self._pid != os.getpid():
             return
@@ -124,7 +125,7 @@ class Lifeline:
     def _prepare_to_send(self, client: Client, *, is_counted: bool) -> None:
         token = new_token(partial(_let_go, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
-        client.wait_until_open(timeout_s)  # Its session keeps the object.
+        client.wait_until_open(timeout_s)  # The object is kept in the name of a session, so one must be open.
         what = Keeping.FOR_GOOD if token is None else Keeping.GIVES
         if not _is_confirmed(_keep(client, what, (self._handle_ref,)), timeout_s):
             raise QuorumLost(
@@ -150,7 +151,7 @@ def token_for(handles: list[Any]) -> Any:
 
 
 def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...]) -> PendingCall:
-    """Tell the ensemble whether this process keeps these objects. The returned call ends when that is confirmed."""
+    """Send a ``Keep`` command that applies ``what`` to these objects, and return the call without waiting for it."""
     call = PendingCall(Keep(OWN, what, handle_refs), flags=GIVES_BACK)
     client.begin(call)
     return call

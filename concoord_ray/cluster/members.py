@@ -57,7 +57,7 @@ _LEAST_ID = 4
 _ROOM_TIMEOUT_S = 10.0
 #: How long a shutdown waits for the gateways to tell all waiting callers.
 _LEAVE_TIMEOUT_S = 10.0
-#: The status has a note on a slow method that takes this share of the executor's time.
+#: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
 _NOTED_SHARE = 0.1
 _RELEASE_ATTEMPT_S = 5.0
 #: How long the status of a guest waits for the other cluster's directory.
@@ -107,8 +107,9 @@ def build(
 
     If a node has a member's data, the member starts with those data.
 
-    With ``saved`` state, the log begins where that ends, and the result says where this is. Only the process that has
-    the state builds a recovered ensemble; others wait for the view, since they would begin an empty ensemble.
+    With ``saved``, the new log begins at the slot where the saved state ends, and the restored state is returned.
+    Without it the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
+    for the first view, since they would otherwise start an empty ensemble.
 
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
     started here are then removed, unless the run is still active, so that another process can finish the start.
@@ -193,10 +194,10 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
 
 
 def stop(plan: Plan, until_s: float) -> None:
-    """Stop a run in order. With an archive, its members are killed only when that has the whole state.
+    """Stop a run in order. If it has an archive, kill the members only once the archive has the whole state.
 
-    Raises ArchiveUnavailable or QuorumLost if the archive does not get it. The run then goes on serving if the trouble
-    was known beforehand. Safe to repeat.
+    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. Before anything is stopped, this waits for
+    a leader that keeps the archive up to date. If that wait fails, the run goes on serving. Safe to repeat.
     """
     while plan.config.archive and not records.prevent_takeover(plan):
         if time.monotonic() > until_s:
@@ -219,8 +220,9 @@ def destroy(plan: Plan, following: Plan | None = None, *, release_until_s: float
     the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
     name. Safe to repeat at any time: only this run of the ensemble is touched.
 
-    An archive is released, unless a run follows. If that has not succeeded by ``release_until_s``, its error is raised
-    and no member is killed. Without that time there is only a short attempt.
+    The run's archive is released, unless ``following`` is given. If the release has not succeeded by
+    ``release_until_s``, its error is raised and no member is killed. If ``release_until_s`` is None, the release is
+    tried only briefly, and a failure is only logged.
     """
     records.mark_ending(plan)
     actors.kill(plan.reconciler_name)
@@ -339,7 +341,7 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
 
 
 def check_disks(plan: Plan, members: Sequence[actors.Key], faults: Mapping[actors.Key, str]) -> None:
-    """Raise ConfigurationError, with the faults, if they leave no replica or no majority of the acceptors."""
+    """Raise ConfigurationError if the members without ``faults`` include no replica, or no majority of acceptors."""
     sound = Counter(member[0] for member in members if member not in faults)
     faulty = Counter(member[0] for member in members if member in faults)
     if 0 < faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR] or (faulty[Role.REPLICA] and not sound[Role.REPLICA]):
@@ -347,7 +349,7 @@ def check_disks(plan: Plan, members: Sequence[actors.Key], faults: Mapping[actor
 
 
 def _with_reasons(faults: Mapping[actors.Key, str]) -> str:
-    """List members, and then their faults. One disk has the directories of many members, so its fault is given once."""
+    """Return a text that lists the members and then their faults. A disk fault that members share is listed once."""
     alike: dict[str, str] = {}
     for (role, index), fault in faults.items():
         alike.setdefault(fault.replace(f"{role}-{index}", ""), fault)
@@ -366,7 +368,10 @@ def await_answer(client: Client, timeout_s: float) -> None:
 
 
 def await_archive(client: Client, timeout_s: float) -> None:
-    """Carry out ``flush``. It needs no Ray: the leader's reports come with the directory."""
+    """Wait until the archive has every call that has been acknowledged so far. This implements ``flush``.
+
+    It needs no Ray, because the leader's reports on the archive reach the client in the directory.
+    """
     until_s, name = time.monotonic() + timeout_s, client.boot.name
     if not client.boot.config.archive:
         raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
@@ -386,7 +391,7 @@ def await_archive(client: Client, timeout_s: float) -> None:
 def resize(
     name: str, ensemble: str, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """Carry out ``Ensemble.resize`` for the ensemble with this name and id. New members go to ``node`` if they fit."""
+    """Implement ``Ensemble.resize``. ``ensemble`` is the id. New members start on ``node`` if that node is suitable."""
     until_s = time.monotonic() + timeout_s
     for number in (replicas, acceptors):
         if number is not None and (type(number) is not int or not 1 <= number <= MAX_MEMBERS):
@@ -466,7 +471,7 @@ def find_node(text: str | None) -> str:
 def drain(node_id: str, timeout_s: float) -> None:
     """Move the members of all ensembles off a node, and return when the node can be removed safely.
 
-    If that leaves no node for an ensemble with an archive, wait until the ensemble has ended in order.
+    If an ensemble with an archive has no other node to move to, wait until that ensemble has ended in order.
 
     Raises CallTimeout after ``timeout_s``. Safe to repeat.
     """
@@ -518,8 +523,8 @@ class MemberStatus:
     pid: int | None
     address: Address | None
     alive: bool
-    #: Whether it takes part in the view. An acceptor that began without memory votes only after a view change has added
-    #: it.
+    #: Whether the view includes this member. An acceptor that has restarted without its data votes only after a view
+    #: change has added it.
     in_view: bool
     #: Replicas: every slot of the log below this one is applied.
     applied_slot: int | None = None
@@ -560,15 +565,15 @@ class EnsembleStatus:
     stays_on_head: bool = False
     #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
     nodes_kept_alive: tuple[str, ...] = ()
-    #: Texts that explain ``stays_on_head`` and ``nodes_kept_alive``, and say how to change that behaviour; one for each
-    #: slow method that holds up other calls; and why the archive is behind. Notes do not affect ``is_ready``.
+    #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
+    #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
     #: For how many seconds the archive has lacked something that was acknowledged; 0 if it lacks nothing. None without
     #: an archive, or without a leader.
     archive_lag_s: float | None = None
-    #: Whether the members run in another cluster, which owns the archive. ``quarantined`` is known only there.
+    #: Whether the members run in another cluster, which owns the archive. Only that cluster reports ``quarantined``.
     is_guest: bool = False
 
     @property
@@ -597,7 +602,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 
 
 def _status_of_guest(plan: Plan, own: EnsembleStatus) -> EnsembleStatus:
-    """Return the state of the members in the other cluster, by its directory. ``own`` is of this cluster's members."""
+    """Return the status of the host's members, from their directory. ``own`` is the status of the guest's members."""
     participant = attachment_to(plan.name, plan.ensemble, plan.run_id).client.tracker.participant
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
     while not (directory := participant.listed).members and time.monotonic() < until_s:
@@ -664,7 +669,10 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
 
 
 def _archive_notes(report: ArchiveReport | None) -> list[str]:
-    """Return the trouble with the archive. It is no warning: readiness probes must not stop calls for a bucket."""
+    """Return the texts for ``EnsembleStatus.notes`` about an archive that is behind or failing, or a run that ends.
+
+    They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
+    """
     if report is not None and report.is_ending:
         return [report.fenced or f"This run serves no more calls: it hands over to the archive. {report.error}".strip()]
     if report is None or not (report.error or report.is_late):
@@ -678,7 +686,7 @@ def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
 
 
 def _stalls(reports: Collection[MemberReport]) -> list[str]:
-    """Return a warning for each replica whose executor is stuck where another replica has passed."""
+    """Return a warning for each replica whose executor is stuck at a slot that another replica has executed."""
     furthest = max((each.applied_slot for each in reports), default=0)
     return [
         f"The executor of replica {each.member.index}, a child of process {each.pid}, is stuck at slot "
@@ -723,7 +731,7 @@ def _member_status(
 
 
 def _named(role: Role, index: int, view: View | None) -> int | None:
-    """Return the incarnation of the acceptor that the view names at an index."""
+    """Return the incarnation of acceptor ``index`` in ``view``; None if it is not in the view, or for other roles."""
     acceptors = view.acceptors if view is not None and role is Role.ACCEPTOR else ()
     return next((member.incarnation for member in acceptors if member.index == index), None)
 

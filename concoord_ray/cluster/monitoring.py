@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S = 1.0
 #: Ray's histograms take values one by one. If an export has more values than this, Ray gets a random sample.
 _SAMPLE_SIZE = 32
-#: Ray refuses to add 0 to a counter. Adding this instead creates the series, and is lost in rounding later.
+#: Ray refuses to add 0 to a counter. Adding this tiny value instead creates the series, and is later rounded away.
 _ALMOST_ZERO = sys.float_info.min
 _MAX_UNSAVED_EVENTS = 1000
 _MAX_EVENT_CHARACTERS = 300

@@ -18,7 +18,10 @@ _PS_TIMEOUT_S = 30.0
 
 
 def own_clusters() -> dict[str, bool]:
-    """Return the addresses of the clusters with such a node, and whether it was started with RAY_AUTH_MODE=token."""
+    """Find the clusters in which this user has a node on this machine.
+
+    The result maps each cluster's GCS address to whether that node was started with RAY_AUTH_MODE=token.
+    """
     return {
         word.removeprefix(_GCS): "RAY_AUTH_MODE=token" in words
         for words in (_read_proc() if sys.platform == "linux" else _ask_ps())

@@ -1,13 +1,13 @@
 """Decide which run owns an archive: look at its last link, claim it, and release it. The rules are in ``archive``.
 
-A start does one of these, by the last link:
+The archive's last link decides which run starts:
 
 | the last link | the run that starts |
 | --- | --- |
 | none | a new ensemble, or the one on the nodes' disks |
 | a release | the same ensemble, with its sessions, locks and waiting calls |
 | any other, and its members answer | none: ``OwnedElsewhere`` |
-| any other, and the nodes' disks have its history and at least as much | the one on the disks |
+| any other, and the nodes' disks have its history and all of its slots | the one on the disks |
 | any other, once it is stale | a new ensemble with the archive's state, as after a recovery |
 
 The claim comes last, when the members have the state and only their first view is missing. So a start that fails leaves
@@ -49,7 +49,7 @@ _POLL_ARCHIVE_S = 1.0
 _PROBE_TIMEOUT_S = 3.0
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _PATIENCE_S = 15.0
-#: The settings that a run does not take over from the archive's last owner.
+#: The settings that a run does not inherit from the archive's last owner.
 _OF_CLUSTER = ("acceptors", "replicas", "registries")
 
 
@@ -86,7 +86,7 @@ def members_answer(link: ChainLink) -> bool:
         asked = (answers(Address(host, port), link.owner.ensemble, _PROBE_TIMEOUT_S) for _, host, port in members)
         return any(await asyncio.gather(*asked))
 
-    with ThreadPoolExecutor(1) as other_thread:  # This one may be running a loop.
+    with ThreadPoolExecutor(1) as other_thread:  # The calling thread may be running an event loop.
         return other_thread.submit(asyncio.run, ask(link.members)).result()
 
 
@@ -136,7 +136,7 @@ def await_vacancy(chain: Chain, last: ChainLink, until_s: float) -> ChainLink:
 
 
 def inherited(config: Config, given: Mapping[str, Any], last: ChainLink) -> Config:
-    """Return ``config`` with the last owner's limits and timeouts, except for those that are ``given``."""
+    """Return ``config`` with the limits and timeouts of the run that wrote ``last``, except for those in ``given``."""
     names = (Config.__struct_fields__ & last.owner.settings.keys()) - {*given, *_OF_CLUSTER}
     return replace(config, **{name: getattr(last.owner.config, name) for name in names})
 
@@ -144,8 +144,10 @@ def inherited(config: Config, given: Mapping[str, Any], last: ChainLink) -> Conf
 def plan_after(name: str, config: Config, last: ChainLink) -> Plan:
     """Return the plan of a run that starts with the state of the last link.
 
-    Only a release lets the ensemble keep its id. Otherwise the numbers of sessions and objects that the archive lacks
-    would be given out again. Raises ConfigurationError if the nodes' disks have an ensemble that has begun later.
+    The ensemble keeps its id only if ``last`` is a release. After any other link the archive may lack some sessions and
+    objects, and their numbers would be given out a second time under the same id.
+
+    Raises ConfigurationError if the nodes' disks have an ensemble with a higher generation than ``last.owner``.
     """
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if on_disks > last.owner.generation:
@@ -161,7 +163,7 @@ def plan_after(name: str, config: Config, last: ChainLink) -> Plan:
 
 
 def for_recovery(plan: Plan, old: Plan | None, until_s: float) -> Plan:
-    """Return the plan of a recovery, ready to claim its archive. Call it before the run ``old`` is stopped.
+    """Return a recovery's ``plan``, completed so that it can claim its archive. Call this before ``old`` is stopped.
 
     Raises OwnedElsewhere if another cluster owns the archive.
     """
@@ -175,7 +177,7 @@ def for_recovery(plan: Plan, old: Plan | None, until_s: float) -> Plan:
 
 
 def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
-    """Log what a start from the archive has lost, and which data on the nodes' disks it has passed over."""
+    """Log where a run continues from the archive, whether calls may be lost, and which data on disk it ignores."""
     chain = chain_of(plan)
     if last.kind is LinkKind.RELEASE:
         logger.info("%r continues from %s, at %s", plan.name, chain, state.end)
@@ -197,13 +199,15 @@ def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
 def claim(plan: Plan, state: Restored | None, reports: Iterable[MemberReport]) -> None:
     """Make the run the owner of its archive, before it serves (Rule A3). Safe to repeat, from any process.
 
-    The run begins with ``state``; without one it goes on from the nodes' disks if it has a view, and is empty if not.
+    The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
+    and any other run begins empty.
+
     Raises Overtaken if another run has written the link after ``plan.after_link``.
     """
     chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
     previous = chain.read(plan.after_link) if plan.after_link else None
     if previous is not None and plan.is_recovery and (last := chain.after(previous)).owner == previous.owner:
-        previous = last  # A recovery replaces the state, so it does not matter what that owner has added.
+        previous = last  # A recovery replaces the state, so later links of the same owner do not matter.
     seed, is_restart = b"" if state is None else state.seed, state is None and records.find_view(plan) is not None
     if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
         raise Overtaken(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")
@@ -217,7 +221,7 @@ def _replicas(plan: Plan) -> list[actors.Key]:
 
 
 def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
-    """Return what the leader says about the archive. Of several leaders, take the one that has come furthest."""
+    """Return the leader's ``ArchiveReport``, or None. If several replicas claim to lead, return the most advanced."""
     found = (each.archive for each in reports if each.archive is not None)
     return max(found, key=lambda each: (each.is_over, each.next_slot, each.has_written), default=None)
 
@@ -236,7 +240,7 @@ def _tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
 
 
 def _trouble(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exception:
-    """Return the error for an archive that has not got what it was to get."""
+    """Return the error for an archive that is behind: QuorumLost if no leader reports, else ArchiveUnavailable."""
     if report is None:
         return QuorumLost(f"The ensemble {plan.name!r} has no leader to write to {chain_of(plan)}. {outcome}")
     why = report.error or "The store is slow, or the state cannot be saved: see concoord.status()."
@@ -244,7 +248,10 @@ def _trouble(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exceptio
 
 
 def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
-    """Wait until a leader keeps the archive up to date, or until the run is over. Errors end with ``outcome``."""
+    """Wait until a leader keeps the archive up to date, or until the run is released or fenced.
+
+    Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` as the end of the error's text.
+    """
     patient_until_s = time.monotonic() + _PATIENCE_S
     while True:
         report = find_report(plan)
@@ -257,7 +264,10 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
 
 
 def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
-    """Wait until the archive has all that was executed: as a snapshot, unless the last one is above ``most_bytes``."""
+    """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
+
+    No new snapshot is asked for if the previous one is larger than ``most_bytes``, or if the state cannot be saved.
+    """
     slot = None
     while records.is_running(plan):
         reports = actors.describe(plan, _replicas(plan)).reports.values()

@@ -14,8 +14,8 @@ Invariants:
   another node. They are then restarted on that node.
 - A move is forced if the members fail on their node, or may not stay there (``must_leave``). Any other move begins only
   at full strength, one at a time, and never lowers the number of nodes or failure domains that may be lost.
-- Such a move lowers the ``_cost`` of its position. Costs count pairs of members, so their sum falls too: while the
-  nodes stay the same, moves come to an end.
+- A move that is not forced lowers the ``_cost`` of its position. Costs count pairs of members, so the sum of all costs
+  falls too. So as long as the nodes stay the same, the moves come to an end.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def _saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
 
 
 def sole_node(nodes: Mapping[str, Node], config: Config) -> Node | None:
-    """Return the head node if all members should run on it. Return None if they spread, or the head cannot run them.
+    """Return the head node if all members should run on it; None if they should spread, or the head cannot run them.
 
     Draining the head does not change the result. The whole Ray cluster ends with the head, so data that had moved to a
     worker node would be lost too.
@@ -264,7 +264,7 @@ class Observed:
 
 
 def observed_in(directory: Directory) -> Observed:
-    """Return what a directory shows of an ensemble, for a process in another cluster. It has only the nodes in use."""
+    """Build an ``Observed`` from a directory, for a process in another cluster. It lists only nodes with members."""
     found = [each for each in directory.members if each.member.role is not Role.GATEWAY]
     view = directory.newest_view() or View(-1, (), ())
     indices = (*view.replicas, *(each.index for each in view.acceptors))
@@ -367,7 +367,8 @@ def _restart_lost(seen: Observed) -> NewLayout | None:
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
     new = placed(old.at(lost), seen.nodes, seen.config)
     for index in new.newest if seen.leader is None else ():
-        # Only replicas of the view can lead. One that was lost during its move gets the state from its successor.
+        # Only replicas of the view can lead. So if such a replica was lost during its move, restart it on its
+        # successor's node. It gets the state from that successor.
         needed = [each for each in new.predecessors(index) if each in seen.view.replicas and not new.nodes[each]]
         new = new.at(dict.fromkeys(needed, "" if seen.must_leave(index) else new.nodes[index]))
     texts = [
@@ -399,7 +400,7 @@ def _evacuate(seen: Observed) -> NewLayout | None:
             if seen.must_leave(index):
                 why = "they keep the node from scaling down" if seen.stays_on_head else "the node does not fit"
                 return _move(layout, index, to, "the node is drained" if node.is_draining else why)
-            # Members that partly work stay, unless the other node is as safe.
+            # Some members with this index may still work. So move them only if that does not lower the tolerance.
             moved = planned_tolerance(layout.at({index: to.id}), seen.nodes, seen.config)
             if to != node and not to.has_failed and _is_as_safe(moved, seen.tolerance()):
                 return _move(layout, index, to, "they do not answer there")
@@ -413,7 +414,7 @@ def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
 def _retire(seen: Observed) -> NewLayout | None:
     """Finish a move by stopping the old members.
 
-    This waits until the replicas of the view need no earlier epoch, not even after a restart from their disks.
+    Return None while the replicas of the view may still need an earlier epoch, now or after a restart from their disks.
     """
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]

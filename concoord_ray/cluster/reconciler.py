@@ -2,7 +2,7 @@
 
 The loop runs in a detached actor, one for each ensemble; calls never depend on it. Each decision is recorded in GCS, by
 compare-and-set, before any actor is started or stopped for it. So the loop may die at any point: the next one reads the
-record and goes on. It forgets only for how long members have been silent.
+record and goes on. It forgets only how long members have been silent.
 
 Only this loop puts sizes into the log. Otherwise a resize could add members to the view while they are being stopped.
 """
@@ -38,7 +38,7 @@ from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, ST
 
 logger = logging.getLogger(__name__)
 
-#: The pause between rounds; and the shorter one, for ``_BUSY_FOR_S`` after a change.
+#: The pause between rounds is ``_IDLE_S``. For ``_BUSY_FOR_S`` seconds after a change it is ``_BUSY_S`` instead.
 _IDLE_S = 1.0
 _BUSY_S = 0.1
 _BUSY_FOR_S = 10.0
@@ -57,11 +57,14 @@ class Failures:
 
     def __init__(self) -> None:
         self._silent_since_s: dict[tuple[int, str], float] = {}
-        #: By node: when members last failed there, and for how long it is avoided.
+        #: By node id: when members last failed on that node, and for how many seconds the node is avoided.
         self._failed: dict[str, tuple[float, float]] = {}
 
     def update(self, silent: set[tuple[int, str]], now_s: float) -> set[int]:
-        """Note the index and node of each member that is silent now. Return the indices that have long been silent."""
+        """Record which members do not answer now, given as (index, node id) pairs in ``silent``.
+
+        Return the indices that have been silent for longer than ``_FAILING_AFTER_S``.
+        """
         self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
         failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
         self._failed = {node: (at_s, for_s) for node, (at_s, for_s) in self._failed.items() if now_s < at_s + 4 * for_s}
@@ -191,7 +194,7 @@ class Reconciler:
         records.change_layout(self._plan, layout, logged)  # This fails only for a later request, which is logged next.
 
     def _request_nodes(self, seen: Observed) -> None:
-        """Show the autoscaler how many nodes are missing."""
+        """Ask the autoscaler for nodes for the members that have nowhere to go, by a pending placement group."""
         count, name = len(placement.stranded(seen)), f"{self._plan.group_name}:request"
         if count != self._requested:
             for group in actors.existing([name]):

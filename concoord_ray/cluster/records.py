@@ -66,22 +66,23 @@ class Plan(msgspec.Struct, frozen=True):
     ensemble: str
     secret: bytes
     config: Config
-    #: When the ensemble was recovered, in seconds of wall time; 0 if it was not. A higher generation has higher fencing
-    #: tokens.
+    #: When the ensemble was last recovered or started from an archive, in seconds of wall time; 0 if it never was. A
+    #: higher generation has higher fencing tokens.
     generation: int = 0
     run_id: str = msgspec.field(default_factory=new_run_id)
-    #: The file with the only copy of the state. It is set during a recovery, and while the run is stopped for one.
+    #: The file with the only copy of the state. Set for a run that a recovery is starting or stopping.
     rescued: Rescued | None = None
     #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
-    #: the id, and must not take an earlier run's data for its own.
+    #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
     history: str = ""
     #: With an archive, the number of the link that this run's claim has to follow; 0 if the archive is empty.
     after_link: int = 0
-    #: Whether the claim may also follow later links of the same owner, because this run replaces the state.
+    #: Whether this run is a recovery. It replaces the archive's state, so its claim may also follow links that the
+    #: owner of ``after_link`` has added since.
     is_recovery: bool = False
-    #: The ``run_id`` of the guest that this run replaces. That guest's liaison starts it.
+    #: The ``run_id`` of the guest that this run replaces. That guest's liaison starts this run.
     replaced_guest: str = ""
 
     def __repr__(self) -> str:
@@ -159,7 +160,7 @@ class HostRun(msgspec.Struct, frozen=True):
     run_id: str
     #: The address and incarnation of each registry, by index.
     registries: dict[int, tuple[Address, int]]
-    #: Whether the guest is taking over from it.
+    #: Whether the guest is taking over from this host.
     is_succeeded: bool = False
 
 
@@ -188,7 +189,8 @@ class Run(msgspec.Struct, frozen=True):
         """Whether this run may have claimed its host's archive, and cannot release it yet."""
         return self.phase is Phase.STARTING and self.host is not None and self.host.is_succeeded
 
-    #: Whether it restarts from disks whose log ends with a last view. All that it can do is release its archive.
+    #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
+    #: can only release its archive.
     has_ended: bool = False
 
 
@@ -320,7 +322,7 @@ def is_guest(plan: Plan) -> bool:
 
 
 def check_is_owner(name: str, what: str) -> None:
-    """Raise ConfigurationError if the named ensemble runs in another cluster. ``what`` needs its members' actors."""
+    """Raise ConfigurationError if this cluster is only a guest of the ensemble. ``what`` names the refused call."""
     run = find_record(name).run
     if run is not None and run.is_guest:
         raise ConfigurationError(
@@ -329,18 +331,21 @@ def check_is_owner(name: str, what: str) -> None:
 
 
 def set_host(plan: Plan, host: HostRun) -> None:
-    """Record whose members serve a guest's clients, and where these find them."""
+    """Record the host of a guest, with the addresses of the registries that the guest's clients connect to."""
     _update(plan, lambda run: msgspec.structs.replace(run, host=host))
 
 
 def set_generation(plan: Plan) -> None:
-    """Record the generation of ``plan`` for its run. This is only for a guest, whose members have not begun."""
+    """Store ``plan.generation`` in the run's record. This is only for a guest, whose members have no view yet."""
     replace = msgspec.structs.replace
     _update(plan, lambda run: replace(run, plan=replace(run.plan, generation=plan.generation)))
 
 
 def mark_taking_over(plan: Plan, *, is_taking_over: bool) -> bool:
-    """Record whether a guest is taking over. Return whether it is now, which it never is once it is being stopped."""
+    """Record whether a guest is taking over from its host, and return the resulting ``Run.is_taking_over``.
+
+    The result is always False for a guest that is being stopped.
+    """
 
     def marked(run: Run) -> Run:
         host = run.host and msgspec.structs.replace(run.host, is_succeeded=is_taking_over)
@@ -387,7 +392,7 @@ def propose_view(plan: Plan, view: View) -> View:
 
 
 def find_layout(plan: Plan) -> Layout:
-    """Return which members have actors, and on which nodes."""
+    """Return the run's recorded layout, or ``Layout.first`` if none is recorded or the run is gone."""
     run = find_run(plan)
     return Layout.first(plan.config) if run is None or run.layout is None else run.layout
 

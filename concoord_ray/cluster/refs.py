@@ -51,8 +51,8 @@ _TAKES = int(MethodFlag.TAKES)
 _CANCELLABLE = PARKS | _TAKES
 #: How long ``.remote()`` waits before it asks the gateway for a ref: a few times what Ray takes to submit a task.
 _WAIT_FOR_REPLY_S = 0.003
-#: An acquire waits longer, since its caller can do little without the grant. After a wait this long, the detour through
-#: the gateway adds only a tenth.
+#: An acquire waits longer, since its caller can do little without the grant. The detour through the gateway takes only
+#: about a tenth of this time.
 _WAIT_FOR_GRANT_S = 0.02
 #: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
@@ -106,7 +106,8 @@ def start_for_ref(
             return ref
         return _by_gateway(attachment, call, finished) if made is None else made
     except BaseException:
-        if not (arguments and call.flags & GIVES_BACK):  # Such a release starts when it has its arguments.
+        # A release with refs among its arguments is not cancelled: it starts once those refs resolve.
+        if not (arguments and call.flags & GIVES_BACK):
             client.cancel(call)
         finished()
         raise

@@ -1,20 +1,20 @@
 """Find a stopped ensemble by the data on the nodes' disks, when Ray has no record of it, and plan its restart.
 
 Every live node is asked what its disk has. Nodes join a cluster one by one, and a directory may still belong to a
-process that is ending, so missing data and busy directories are waited for. At the end an error says what is missing:
-an ensemble that started without the data of a majority would wait for them silently.
+process that is ending, so missing data and busy directories are waited for. If data are still missing at the deadline,
+an error names them, because an ensemble that started without the data of a majority would wait for them silently.
 
 A node that does not answer may have data: no new ensemble begins before it answers, or Ray declares it dead. After a
 restart of Ray's GCS, all earlier nodes count as alive for a while.
 
 If GCS remembers the ensemble, the reconciler restarts the members of lost nodes on any others. Away from their data,
-acceptors have no votes: ``find_homes`` says where they have to go if that leaves the ensemble without a leader.
+acceptors have no votes. If no leader can then be elected, ``find_homes`` finds the nodes that they must return to.
 
 ``put_together`` plans the restart as follows:
 
-- **What to start**: every index that there are data of, and every index of the newest view. That may be more than the
-  ensemble needs, if it was being resized or a replica was away. Its size is in its log, which nobody can read before it
-  runs. Extra members do no harm, while a missing one may be needed for a majority.
+- **What to start**: every index that has data on some node, and every index of the newest view. That may be more than
+  the ensemble needs, if it was being resized or a replica was away. The right size is in the log, which nobody can read
+  before the ensemble runs. Extra members do no harm, while a missing one may be needed for a majority.
 - **Where**: acceptor and replica of one index share a bundle, and so a node. If their data are on different nodes, the
   acceptor's node is chosen, because votes cannot be replaced, while a replica gets its state from the others. The
   replica's node is chosen only if the ensemble could not start without its snapshot, but can without this acceptor's
@@ -80,16 +80,16 @@ _READING_PATIENCE_S = 20.0
 #: How long the reconciler waits for a scan; it asks again later.
 _REPAIR_TIMEOUT_S = 15.0
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
-#: The slot of the newest snapshot of a replica that has none.
+#: Stands for the slot of the newest snapshot if a replica has no snapshot.
 NO_SNAPSHOT = -1
 
 
 class NodeData(msgspec.Struct, frozen=True):
     """The data of one ensemble on one node."""
 
-    #: The name of its directory: its id, or its ``Plan.history``.
+    #: The name of the ensemble's directory: the ensemble's id, or its ``Plan.history``.
     ensemble: str
-    #: By index; None for an acceptor whose data are damaged, or open in another process.
+    #: The votes of each acceptor, by index; None for an acceptor whose data are damaged, or open in another process.
     acceptors: dict[int, Votes | None]
     #: By index, the slot of the newest usable snapshot.
     replicas: dict[int, int]
@@ -97,7 +97,7 @@ class NodeData(msgspec.Struct, frozen=True):
     may_have_begun: bool
     #: Directories that other processes have open.
     in_use: tuple[str, ...] = ()
-    #: By path, what is wrong with data that are not used.
+    #: The error text for each damaged or unreadable file or directory, by path. The restart does not use these data.
     faults: dict[str, str] = {}
     #: Why this version of concoord_ray does not read the data; empty if it does.
     other_format: str = ""
@@ -141,7 +141,8 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
     Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
-    last link of the ensemble's archive. Data count only if they are of its history, and have at least as much.
+    last link of the ensemble's archive. If it is given, data count only if they belong to the history of that link's
+    run, and reach at least the slot at which the archive ends.
 
     Raises ConfigurationError:
 
@@ -181,9 +182,10 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
 
 
 def _is_stale(run: Run, finds: Finds, archived: ChainLink | None) -> bool:
-    """Return whether data that suffice for a restart are behind their archive, and warn of that.
+    """Return whether the data in ``finds`` end at an earlier slot than the archive, and log a warning if so.
 
-    A majority has accepted every slot in the archive. So such data are an old copy, like a snapshot of a volume.
+    The data suffice for a restart, so they include a majority of the acceptors. A majority has also accepted every
+    slot in the archive. So data that end earlier must be an old copy, such as a snapshot of a volume.
     """
     voted = (votes.next_slot for votes in _all_votes(data for _, data in finds))
     next_slot = max([0, *voted, *(slot for _, data in finds for slot in data.replicas.values())])
@@ -265,7 +267,7 @@ class RestartPlan(NamedTuple):
     """The size of an ensemble to start, and the nodes of its members."""
 
     size: Size
-    #: By index; empty for members of which no node has data.
+    #: The node id for each member index; "" if no node has data for that index.
     nodes: dict[int, str]
     #: A text that says which data the ensemble lacks to go on; empty if it lacks none.
     lack: str
@@ -316,7 +318,10 @@ def _all_votes(data: Iterable[NodeData]) -> list[Votes]:
 
 
 def _latest_manifest(data: Iterable[NodeData]) -> Manifest | None:
-    """Return the manifest of the acceptor that has voted last. Others may have missed a restart with other settings."""
+    """Return the manifest of the acceptor that has voted for the highest slot, or None if no acceptor has a manifest.
+
+    The other acceptors may have missed a restart that changed the settings.
+    """
     having = [votes for votes in _all_votes(data) if votes.manifest is not None]
     return max(having, key=lambda votes: votes.next_slot).manifest if having else None
 
@@ -326,7 +331,7 @@ def _indices(data: Iterable[NodeData]) -> set[int]:
 
 
 def _views(known: Collection[View], data: Collection[NodeData]) -> list[View]:
-    """Return all known views by epoch; the last may only have been proposed."""
+    """Return the views in ``known`` and in ``data``, sorted by epoch. The last may be proposed but not decided."""
     votes = _all_votes(data)
     views = {view.epoch: view for view in (*known, *(view for each in votes for view in each.joined))}
     following = [each for one in votes for each in one.proposed if each.view.epoch > max(views)]
@@ -419,7 +424,7 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
 def _moves_to_data(
     present: Mapping[int, str], reports: Collection[MemberReport], idle: Mapping[str, NodeData]
 ) -> dict[int, str]:
-    """Return the indices that ``put_together`` starts on other nodes than their ``present`` ones, with those nodes.
+    """Return the new node of each member index that ``put_together`` would move off its ``present`` node.
 
     Nothing moves if the data on the present nodes suffice, or if those on the planned nodes would not suffice either.
     """
@@ -436,9 +441,10 @@ def _moves_to_data(
 def _with_running_members(
     idle: Mapping[str, NodeData], present: Mapping[int, str], reports: Collection[MemberReport]
 ) -> dict[str, NodeData]:
-    """Add the data that running members report to the ``idle`` data. A scan cannot read directories that are open.
+    """Return each node's data: the scan results in ``idle``, completed from the ``reports`` of running members.
 
-    A replica that has a node but does not answer may have a snapshot, so it counts as if it had one that suffices.
+    A scan cannot read the directories that running members have open. A replica that has a node but does not answer
+    may have a snapshot, so it is assumed to have one that is recent enough.
     """
     acceptors = {node: dict(idle[node].acceptors) if node in idle else {} for node in {*idle, *present.values()} - {""}}
     replicas = {node: dict(idle[node].replicas) if node in idle else {} for node in acceptors}
@@ -475,14 +481,16 @@ class FoundState(NamedTuple):
 
     saved: SavedState
     origin: str
-    #: Whether the disks also have all that an ordinary restart needs, which loses nothing.
+    #: Whether the disks also have enough data for an ordinary restart. Unlike a recovery, a restart loses nothing.
     can_restart: bool
 
 
 def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
     """Scan the nodes' disks for the replica whose snapshot and log reach furthest. Return None if none has any.
 
-    If the name has a ``current`` run, only its data count; or only the others, if it is a recovery that never began.
+    ``current`` is the run that has the name now, if any. If that run has a first view, only its own data count. If it
+    has none, as in a recovery that never began, only the data of other ensembles count.
+
     Raises ConfigurationError if it is unclear which of several ensembles is the latest.
     """
     scan = _ask_nodes(storage, name)
@@ -519,9 +527,9 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
 def next_generation(known: Iterable[int], wall_s: float) -> int:
     """Return the ``Plan.generation`` for a new recovery: the time in seconds, raised above all ``known`` generations.
 
-    A backup does not say which later recoveries were made from it, and its own generation plus one could give two
-    ensembles the same fencing tokens. The known generations guard against a clock that was set back, as far as data are
-    left.
+    The time is used because a backup does not say which recoveries were already made from it. With the backup's
+    generation plus one, two ensembles could get the same fencing tokens. ``known`` guards against a clock that was set
+    back, but only for generations whose data still exist.
     """
     return max(int(wall_s), *(each + 1 for each in known))
 
@@ -563,7 +571,10 @@ def usable(finds: Finds, able: Collection[str], history: str = "") -> Finds:
 
 
 def _answers(asked: Mapping[Any, str], timeout_s: float | None = None) -> tuple[list[tuple[Any, Any]], dict[str, str]]:
-    """Wait for a task on each node. Return the results, and an error text for each failed node that may have data."""
+    """Wait for the tasks in ``asked``, which maps each task's ref to the node that runs it.
+
+    Return the (ref, result) pairs, and an error text for each node that gave no result but may have data.
+    """
     if not asked:
         return [], {}
     ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=timeout_s or _SCAN_TIMEOUT_S)
@@ -591,10 +602,10 @@ def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData
     """Return this node's data of every ensemble called ``name``. Raises ``StorageFailed`` if the disk is unreadable.
 
     It changes nothing and takes no exclusive lock, so it may run while another process starts the same ensemble, or
-    while the last one is still ending. Data that another process has open are told apart from damaged ones, so that the
-    caller can ask again.
+    while the last one is still ending. Data that another process has open are reported as ``in_use``, not as damaged,
+    so that the scan can be repeated later.
 
-    The part of a snapshot that is not read after ``patience_s`` counts as sound.
+    Snapshots are verified for at most ``patience_s`` seconds. Whatever is unverified by then counts as undamaged.
     """
     root = Path(storage, name)
     until_s = time.monotonic() + patience_s
@@ -625,7 +636,7 @@ class _DataReader:
         members = sorted({(found[1], int(found[2])) for found in names.values() if found is not None})
         acceptors: dict[int, Votes | None] = {}
         replicas: dict[int, int] = {}
-        # An acceptor's data that were set aside do not count, but there were some.
+        # An acceptor's directory that was set aside (renamed) is not read, but shows that the ensemble may have begun.
         may_have_begun = any(name.startswith(Role.ACCEPTOR) for name, found in names.items() if found is None)
         for role, index in members:
             directories = [path for _, path in directories_of(self._directory / f"{role}-{index}") if path.is_dir()]
@@ -640,7 +651,8 @@ class _DataReader:
                 snapshots = [path for path in directories for path in self._newest_in(path)]
                 replicas[index] = max(map(slot_of, snapshots), default=NO_SNAPSHOT)
                 may_have_begun |= not all(map(is_seed, snapshots))
-                # A replica makes this file once the first view is decided; then its acceptor's directory was deleted.
+                # A replica creates HAS_BEGUN once the first view is decided. If that file exists but no acceptor has
+                # data here, an acceptor's directory was deleted.
                 may_have_begun |= not acceptors and any((path / HAS_BEGUN).exists() for path in directories)
         may_have_begun |= bool(self._in_use or self._faults)
         return NodeData(self._directory.name, acceptors, replicas, may_have_begun, tuple(self._in_use), self._faults)
@@ -689,7 +701,7 @@ def _scanned(storage: str, name: str, patience_s: float) -> bytes:
 
 
 def _reaches(root: Path) -> list[tuple[int, Path]]:
-    """Return the directories of an ensemble's replicas on this node, each after the slot at which its state ends."""
+    """Return (slot at which the saved state ends, directory) for each replica under ``root`` that has saved state."""
     directories = (path for path in root.glob(f"{Role.REPLICA}-*") if _MEMBER.fullmatch(path.name) and path.is_dir())
     return [(saved.next_slot, path) for path in directories if (saved := read_saved(path)) is not None]
 

@@ -1,7 +1,7 @@
 """Turn saved state into the snapshot from which a run starts.
 
-The log is replayed beside one of the run's replicas (``roles.replay``), because that has the members' libraries and
-room for the state. This process then only rewrites the snapshot's core, and loads no user code.
+The log is replayed beside one of the run's replicas (``roles.replay``), because a replica has the members' libraries
+and memory for the state. The calling process then only rewrites the snapshot's core, and loads no user code.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.2
 
-#: A function that is told of the progress of slow work: what is being done, how much of it is done, and of how much.
+#: A callback for the progress of slow work. Its arguments are a description, the amount done, and the total amount.
 OnProgress = Callable[[str, int, int], None]
 
 
@@ -46,13 +46,13 @@ def step(progress: OnProgress, what: str) -> Iterator[None]:
 
 
 class Restored(NamedTuple):
-    """A state with nothing to replay."""
+    """The state from which a run starts: one snapshot, into which any saved log has been replayed."""
 
     #: A snapshot of the ensemble that is to start, without view and size.
     seed: bytes
     #: The first slot that the state does not have.
     next_slot: int
-    #: The wall time of its last slot, 0 if it has none.
+    #: The wall time of the state's last slot, 0 if there is no such slot.
     wall_ns: int
 
     @property
@@ -62,7 +62,9 @@ class Restored(NamedTuple):
 
 
 def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> Restored:
-    """Return saved state as the first state of the run ``plan``, whose members have started and have no view yet.
+    """Replay ``saved``, and return the result as the initial state of the run that ``plan`` identifies.
+
+    The run's members must have started, and have no view yet.
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replayed``.
     """
@@ -76,7 +78,7 @@ def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress
 def unloaded(saved: SavedState) -> StateMachine:
     """Return the state in the snapshot of ``saved``, with all objects still pickled.
 
-    Raises SnapshotUnusable, or ConfigurationError if the log after it is for another Python.
+    Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
     """
     from concoord_ray.machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
 
@@ -88,7 +90,7 @@ def unloaded(saved: SavedState) -> StateMachine:
 
 
 def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> bytes:
-    """Have the replica at ``index`` replay saved state beside its own, and return the resulting snapshot.
+    """Have the replica at ``index`` replay ``saved``, apart from its own state, and return the resulting snapshot.
 
     Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
     """

@@ -10,8 +10,8 @@ Invariants:
 - after the first error nothing is written any more (Rule P2).
 
 Instead of a log of records there is one row per slot and epoch, so that the newest acceptance replaces the one before,
-and truncation deletes rows. An acceptance that raises the promise also writes the promise, because its own row may be
-truncated while the promise still holds.
+and truncation deletes rows. An acceptance with a ballot above the promised one also writes a ``Promised`` row, because
+the acceptance's own row may be truncated while the promise still holds.
 
 Once a ``Truncated`` record is committed, the rows that it covers are ignored. They are deleted gradually, so that no
 commit waits for a large deletion: each commit deletes a little more than twice as much as it adds.
@@ -65,7 +65,7 @@ from concoord_ray.paxos.messages import (
 _NEVER_TRUNCATED = Truncated(0, 0)
 _PURGED_ROWS = 256
 _PURGED_BYTES = 1 << 20
-#: How many directories that were set aside are kept.
+#: How many of the directories that ``set_aside`` has renamed are kept. Older ones are deleted.
 _KEPT_ASIDE = 8
 
 WATERMARK_FILE = "watermark"
@@ -99,12 +99,13 @@ _SETTINGS = (
 _READ_ONLY = "mode=ro&vfs=unix-none"
 #: SQLite's errors when the machine is at fault, not the data.
 _MACHINE = ("disk I/O error", "database or disk is full", "database is locked", "unable to open database file")
-#: Rows in one statement, which is a transaction by itself and waits once for the interpreter lock.
+#: The most rows that one statement writes. A single statement needs no explicit transaction, and waits for the GIL only
+#: once.
 _ROWS_AT_ONCE = 64
 _COLUMNS = 5
 #: A checkpoint is due when SQLite's write-ahead log has about this many pages. It delays one commit.
 _CHECKPOINT_PAGES = 512
-#: Rows per database page, for estimating the size of the write-ahead log. It is too low for small rows.
+#: Rows per database page, for estimating the size of the write-ahead log. A page really has more if rows are small.
 _ROWS_A_PAGE = 4
 _SPARE_PAGES = 1024
 _PAGES_GIVEN_BACK = 64
@@ -127,7 +128,7 @@ class _Account:
     truncated: Truncated = _NEVER_TRUNCATED
 
     def see(self, content: Content) -> None:
-        """Update the summary with the record in a row."""
+        """Update the summary with ``content``, the decoded record of a row. ``add`` counts the row itself."""
         if isinstance(content, Accepted):
             return
         if isinstance(content, Promised):
@@ -201,9 +202,9 @@ class DurableStorage:
     def open(cls, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> DurableStorage:
         """Open a member's database. If the directory has none, create it with the given new ``incarnation``.
 
-        Raises ``StorageBusy`` if another process has the directory, ``StorageError`` if some of the data are another
-        member's, ``StorageCorrupt`` if they are damaged or of two incarnations (then ``set_aside`` helps), and
-        ``StorageFailed`` if the machine is at fault.
+        Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
+        another member's, and ``StorageFailed`` if the machine is at fault. Raises ``StorageCorrupt`` if the data are
+        damaged or belong to two incarnations; the caller can then call ``set_aside`` and start without them.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
         path = directory / FILE_NAME
@@ -250,8 +251,8 @@ class DurableStorage:
     def write_copy(self) -> Path:
         """After files were removed, write all records into a new directory beside this one, and return its path.
 
-        Raises ``StorageError``; this storage then works as before. Data that were only moved are not copied, since one
-        of two copies would forget promises (Rule P2).
+        Raises ``StorageError`` on failure, and this storage then works as before. It also raises if the directory was
+        moved and not deleted: there would be two copies, and the older one would lack later promises (Rule P2).
         """
         directory, manifest = self.directory, self._account.manifest
         if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
@@ -265,7 +266,8 @@ class DurableStorage:
     def replaced_by(self, copy: Path) -> DurableStorage:
         """Close this storage, put the result of ``write_copy`` in its place, and open that. Raises ``StorageError``.
 
-        The copy gets its name only when it is complete. Before that a new process starts as a new acceptor.
+        The copy gets the directory's name only when it is complete. If the process dies before that, the next process
+        starts as a new acceptor.
         """
         self.close()
         with machine_faults(self.directory):
@@ -283,7 +285,7 @@ class DurableStorage:
         return [content for content in contents if not isinstance(content, (DataIdentity, Manifest, Totals))]
 
     def append(self, records: Sequence[Stored]) -> None:
-        """Make records durable, all or none, before it returns.
+        """Write ``records``, all or none. They are durable when this returns.
 
         If the disk fails, this and every later call raises ``StorageFailed``. It is then unknown whether the records
         are there, so the acceptor must stop. What was appended before is safe.
@@ -318,7 +320,7 @@ class DurableStorage:
             self._count(rows)
             self._database.write([*rows, to_row(account.totals())])
         self._watermark.raise_to(account.commit)
-        if self._is_log_new:  # From now on the database alone is out of date.
+        if self._is_log_new:  # From now on the database file is out of date without its write-ahead log.
             self._watermark.sync()
         self._is_log_new = self._database.checkpoint_if_due()
 
@@ -340,7 +342,7 @@ class DurableStorage:
         """Add rows that are about to be written to the totals, and subtract the rows that they replace."""
         account = self._account
         for row in rows:
-            if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # Above it, none is replaced.
+            if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # A higher slot has no old row.
                 replaced = self._database.checksum_of(row.key())
                 if replaced is not None:
                     account.subtract(replaced)
@@ -349,7 +351,8 @@ class DurableStorage:
     def _purge(self, rows_left: int, bytes_left: int) -> None:
         """Delete some of the truncated rows, the oldest first.
 
-        Acceptances of a dropped epoch are deleted with their slots, not before.
+        Stops after ``rows_left`` rows or ``bytes_left`` bytes. An acceptance is deleted only once its slot is
+        truncated, even if its epoch was dropped earlier.
         """
         truncated = self._account.truncated
         past_epochs = (0, truncated.first_epoch)
@@ -379,7 +382,7 @@ class DurableStorage:
 
 
 class Proposal(NamedTuple):
-    """A view that may follow, because an acceptor has accepted its stop-sign."""
+    """A possible next view: the acceptor has accepted a stop-sign with ``view`` in ``ballot``."""
 
     ballot: Ballot
     view: View
@@ -397,7 +400,7 @@ class Votes(msgspec.Struct, frozen=True):
     proposed: tuple[Proposal, ...]
     #: The acceptor has dropped what it accepted for slots below this one.
     dropped_below: int
-    #: It has never accepted a value for this slot, or for a later one.
+    #: The acceptor has never accepted a value for this slot, or for a later one.
     next_slot: int = 0
 
     @property
@@ -447,7 +450,7 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
     """Rename a directory whose data must not be used any more, and return its new path.
 
     Only the last few renamed directories are kept, so that repeated damage does not fill the disk. Raises
-    ``StorageError`` if a process has the directory, ``StorageFailed`` if it cannot be renamed.
+    ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the directory cannot be renamed.
     """
     prefix = f"{directory.name}.{why}-"
     with machine_faults(directory):
@@ -491,7 +494,7 @@ def _served_mark(path: Path) -> WatermarkRecord | None:
 
 
 def _create(path: Path, identity: DataIdentity) -> WatermarkRecord:
-    """Make a database with its identity, and remove what a crash has left of an earlier attempt."""
+    """Create a database and its watermark for ``identity``. First remove what a crashed earlier attempt has left."""
     _refuse_other_data(path)
     remove(path)
     sync_directory(path.parent)  # Or a new watermark might be found beside old files.
@@ -524,7 +527,7 @@ def _refuse_other_data(path: Path) -> None:
 
 
 def _verified(path: Path, found: Callable[[Content], None] = lambda _: None) -> _Account:
-    """Read all rows, and check that they are as written and that none is missing."""
+    """Check that no row is damaged or missing, and return their summary. ``found`` is called with each row's record."""
     account = _Account()
     for row in sound_rows(path):
         content = _content(path, row)
@@ -565,10 +568,10 @@ def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity
 
 
 def _check_mark(path: Path, identity: DataIdentity | None, commit: int, mark: WatermarkRecord) -> None:
-    """Raise ``StorageCorrupt`` unless a database belongs to its watermark, and has every commit up to it.
+    """Raise ``StorageCorrupt`` unless a database has the identity in its watermark ``mark``, and no fewer commits.
 
-    ``identity`` and ``commit`` are what the database says. If the two are of different incarnations of one member, some
-    acknowledged data are lost.
+    ``identity`` and ``commit`` are read from the database. If the database and the watermark belong to different
+    incarnations of one member, some acknowledged data are lost.
     """
     if identity is None:
         raise corrupt(path, "table records: the row that identifies the member is missing")
@@ -626,10 +629,10 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     name: str
     ensemble: str
     secret: bytes
-    #: The ``Config``, encoded apart: the rows stay readable if a later version refuses one of its settings.
+    #: The ``Config``, encoded separately, so that the row stays readable if a later version refuses a setting.
     config: bytes
-    #: The time of the ensemble's recovery in seconds, 0 if it was not recovered. If several ensembles have one name, a
-    #: restart takes the one with the highest generation.
+    #: The time in seconds of the ensemble's recovery or start from an archive, else 0. If several ensembles have one
+    #: name, a restart uses the one with the highest generation.
     generation: int
     #: The view of epoch 0.
     view: View
@@ -675,8 +678,8 @@ class Key(NamedTuple):
 class Row(msgspec.Struct, frozen=True, gc=False):
     """One row, as stored.
 
-    The content is the record as MessagePack, which implies the record's table (its tag) and key. So a row whose key
-    does not match its content was moved. The checksum covers the content.
+    ``content`` is the record as MessagePack, and ``checksum`` covers only ``content``. The key (``kind``, ``slot``,
+    ``epoch``) can be derived from the record, so a row that was moved to another key is detected too.
     """
 
     kind: int
@@ -715,7 +718,7 @@ def to_row(content: Content) -> Row:
 
 
 def from_row(row: Row) -> Content:
-    """Return the record in a row. Raise ``ValueError``, which says what is wrong, if it is not as it was written."""
+    """Return the record in a row. If the row is damaged, raise a ``ValueError`` that says what is wrong."""
     try:
         checksum = _checksum(row.content)
     except TypeError as error:
@@ -763,7 +766,7 @@ class WatermarkRecord(NamedTuple):
 
 
 def read_watermark(directory: Path) -> WatermarkRecord | None:
-    """Return what the watermark says, None if there is none. Raises ``StorageCorrupt`` or ``OtherFormat``."""
+    """Read the directory's watermark file; None if there is none. Raises ``StorageCorrupt`` or ``OtherFormat``."""
     path = directory / WATERMARK_FILE
     try:
         data = path.read_bytes()
@@ -789,10 +792,11 @@ class Watermark:
     can reveal that. The watermark is overwritten after each commit, so its number is never ahead of what is durable. It
     is mostly written **without an fsync**, which would double the cost of a commit. So it is exact after the death of
     the process, and some seconds old after a power failure. Even then the loss of a whole write-ahead log is detected,
-    because the first commit of each new one syncs the watermark. The number 0 means that nothing was acknowledged yet.
+    because the first commit of each new log syncs the watermark. The number 0 means that nothing was acknowledged yet.
 
-    A sound database of another member or incarnation may well have more commits, so the watermark names the identity of
-    its database. The watermark is created before the database, so that the two agree no matter when a process dies.
+    The number alone would not reveal an intact database of another member or incarnation, which may have more commits.
+    So the watermark also has its database's identity. The watermark is created before the database, so that the two
+    agree no matter when a process dies.
     """
 
     def __init__(self, directory: Path, identity: DataIdentity) -> None:
@@ -860,7 +864,7 @@ def sound_rows(path: Path) -> Iterator[Row]:
     It changes nothing and takes no SQLite lock, so that broken data stay as they were found, and an acceptor that is
     just starting can open the database.
 
-    Raises ``StorageCorrupt`` if the file is no sound database of this version.
+    Raises ``StorageCorrupt`` if the file is damaged, or is not a database of this version.
     """
     size_bytes = path.stat().st_size if path.exists() else 0
     if size_bytes < _PAGE_BYTES:  # SQLite would create a new one, and drop the log.
@@ -968,7 +972,7 @@ class Database:
         return self._connection.execute(query, (kind, *below, limit)).fetchall()
 
     def delete(self, kind: Kind, through: tuple[int, int], rows: int) -> None:
-        """Delete the rows of a kind up to and including this (slot, epoch); ``rows`` is their number."""
+        """Delete the rows of a kind whose (slot, epoch) is at most ``through``; ``rows`` is how many there are."""
         self._log_pages += rows // _ROWS_A_PAGE
         self._connection.execute("DELETE FROM records WHERE kind=? AND (slot, epoch) <= (?, ?)", (kind, *through))
 

@@ -7,10 +7,9 @@ a file system, or one machine has several Ray nodes. The new process then starts
 free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
 So a member may have several directories. It uses the unlocked directory with the most recent data.
 
-A replica starts from a **snapshot file**, and a backup is one.
-A file is there as a whole or not at all, and is used only if every byte is as written. Its header has a checksum of its
-own. A damaged file is renamed to ``*.corrupt``, and the snapshot before it is tried: it is just as valid, and only
-leaves more of the log to execute.
+A replica starts from a **snapshot file**. A backup is a snapshot file too. Such a file is written atomically, and is
+used only if every byte is as written. Its header has a checksum of its own. A damaged file is renamed to ``*.corrupt``,
+and the previous snapshot is tried. That older snapshot is just as valid, and only leaves more of the log to execute.
 
 A **seed** is the snapshot that an ensemble is to begin with, written before its first view is decided. That start may
 fail, so a seed alone does not show that the ensemble ever ran. Once the view is decided, the replica renames the seed
@@ -50,18 +49,19 @@ _PATIENCE_S = 2.0
 _LOOK_AGAIN_S = 0.1
 
 
-#: The first bytes of snapshot files and watermarks. Development versions wrote others, so their format numbers cannot
-#: be mistaken for those of releases.
+#: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
+#: numbers cannot be mistaken for those of releases.
 MAGIC = b"CONCOORD"
 FILE_FORMAT = 1
-#: Magic, format and length of the header. Then follow the checksum of these and the header, and the header itself.
+#: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
+#: this preamble and the header, and then the header.
 _PREAMBLE = struct.Struct(">8sHH")
 _CHECKSUM_BYTES = 8
 _DIGEST_BYTES = 32
 _BLOCK_BYTES = 1 << 20
 _NAME = re.compile(r"(?:snapshot|seed)-\d{20}")
 _SEED = "seed-"
-#: The end of the name of files that are set aside, and how many of them are kept.
+#: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
 
@@ -107,8 +107,8 @@ def sync_directory(directory: Path) -> None:
 def make_directory(directory: Path) -> None:
     """Create a directory and its parents, durably; no error if it exists.
 
-    An existing directory may have been made just now, by a process that has not synced its name yet or died before it
-    did. So those names are synced too, as far up as this user could have made the directories.
+    Another process may have just created a directory on the path, and not synced its name yet, or died before that. So
+    the names of existing directories are synced too, up to the first directory that this user could not have created.
     """
     if directory.is_dir() and not _could_be_new(directory):
         return
@@ -156,7 +156,7 @@ def replace_file(path: Path, pieces: Iterable[bytes | memoryview], *, is_synced:
 def is_locked(directory: Path) -> bool:
     """Return whether a process has locked the directory; False if there is no such directory. Changes nothing.
 
-    It takes a shared lock for a moment. A process that opens the directory just then tries again.
+    The test takes a shared lock for a moment. A process that tries to lock the directory just then will try again.
     """
     try:
         descriptor = os.open(directory / LOCK_NAME, os.O_RDONLY)
@@ -239,7 +239,7 @@ class DataDirectory(NamedTuple):
 
 
 def directory_of(storage: str, name: str, ensemble: str) -> Path:
-    """Return the directory that has all of a node's data of an ensemble."""
+    """Return the directory that contains the data directories of all of an ensemble's members on a node."""
     return Path(storage, name, ensemble)
 
 
@@ -262,7 +262,7 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
 
     If other processes keep all the directories locked for ``patience_s``, create and open a new directory.
 
-    Raises what ``opener`` does, except ``StorageBusy``.
+    If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
     until_s = time.monotonic() + patience_s
     while (found := _open_free(directories_of(directory), opener)) is None:
@@ -278,7 +278,7 @@ def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> 
     """Open the unlocked candidate with the highest ``reach``. Returns None if all candidates are locked."""
     best: T | None = None
     with ExitStack() as opened:
-        for _, directory in reversed(candidates):  # If two have come equally far, the later one wins.
+        for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
             try:
                 found = opener(directory)
             except StorageBusy:
@@ -311,7 +311,7 @@ _decode = msgspec.msgpack.Decoder(FileHeader).decode
 
 
 def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, is_synced: bool = True) -> None:
-    """Write a snapshot of an ensemble at a slot, in place of any file of that name.
+    """Write ``data``, the snapshot of ``ensemble`` at ``slot``, as a snapshot file. It replaces any file at ``path``.
 
     Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
     """
@@ -328,7 +328,10 @@ def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> list
 
 
 def parse_file(content: bytes, origin: str) -> tuple[FileHeader, bytes]:
-    """Return the header and the snapshot in a file's content, as ``read_file`` does. Errors name ``origin``."""
+    """Return the header and the snapshot from the bytes of a snapshot file, like ``read_file``.
+
+    ``origin`` stands for the file's path in error messages.
+    """
     return _read(origin, io.BytesIO(content))
 
 
@@ -434,13 +437,13 @@ def _check_name(path: Path, header: FileHeader) -> None:
 class SnapshotFiles:
     """The snapshot files of one replica, in a directory that this object locks.
 
-    One thread at a time may write snapshots. Another may check the files, and claim the directory again.
+    One thread at a time may write snapshots. Another thread may check the files, and call ``claim_again``.
     """
 
     def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
         """Create or open the directory, and remove partial files that a crash has left.
 
-        Raises ``StorageBusy`` if another process has it, ``StorageFailed`` if the machine is at fault.
+        Raises ``StorageBusy`` if another process has locked it, ``StorageFailed`` if the machine is at fault.
         """
         if keep < 1:
             raise ConfigurationError(f"keep={keep}: keep at least one snapshot.")
@@ -470,7 +473,10 @@ class SnapshotFiles:
 
     @property
     def oldest_slot(self) -> int:
-        """The slot from which the log is worth keeping: that of the oldest snapshot, or 0 until ``keep`` exist."""
+        """The slot of the oldest snapshot, or 0 while there are fewer than ``keep`` snapshots.
+
+        The log below this slot is no longer needed.
+        """
         with machine_faults(self._directory):
             found = self._newest_first()
         return slot_of(found[-1]) if len(found) >= self._keep else 0
@@ -492,7 +498,7 @@ class SnapshotFiles:
             (self._directory / HAS_BEGUN).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
-        """Write the snapshot at ``slot``, durably, and delete the oldest beyond ``keep``. Raises ``StorageFailed``."""
+        """Write the snapshot at ``slot`` durably, and delete all but the newest ``keep``. Raises ``StorageFailed``."""
         path = snapshot_path(self._directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         self._last = path
@@ -523,9 +529,9 @@ class SnapshotFiles:
         return self.newest()
 
     def newest(self) -> tuple[int, bytes] | None:
-        """Return slot and content of the newest sound snapshot, None if there is none.
+        """Return the slot and content of the newest undamaged snapshot, or None if there is none.
 
-        Raises ``StorageError`` if it is another ensemble's, or was written by another Python version.
+        Raises ``StorageError`` if that snapshot is another ensemble's, or was written by another Python version.
         """
         for path in self._newest_first():
             try:

@@ -1,8 +1,8 @@
-"""The decided log in a replica's directory. With the snapshots beside it, that one directory restores the ensemble.
+"""The decided log in a replica's directory. This log and the snapshots beside it are enough to restore the ensemble.
 
-A file ``log-SLOT`` has appended segments (``protocol.segments``) from that slot on. A new file begins with each
-process, after each snapshot, and after a gap. Consensus does not depend on these files: they are read only when too
-few acceptors are left.
+A file ``log-SLOT`` is a sequence of segments (``protocol.segments``) that begins at that slot. A new file begins when
+the process starts, after each snapshot, and after a gap. Consensus does not depend on these files: they are read only
+when too few acceptors are left.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class LogFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        #: The file that is appended to, and the slot after its last.
+        #: The file that is appended to, and the slot after the last slot in that file.
         self._path: Path | None = None
         self._next_slot = 0
         self._is_synced = True
@@ -49,7 +49,10 @@ class LogFiles:
         return self._path is None or os.path.exists(self._path)
 
     def resume(self, snapshot_slot: int) -> int:
-        """Return the slot at which the log after a snapshot ends, and delete the files that begin there or later."""
+        """Return the first slot from ``snapshot_slot`` on that the log files lack.
+
+        Files that begin at that slot or later are deleted.
+        """
         with machine_faults(self._directory):
             end = max((each.next_slot for each in _segments(self._directory, snapshot_slot)), default=snapshot_slot)
             for path in _oldest_first(self._directory):
@@ -80,7 +83,7 @@ class LogFiles:
         self._path = None
 
     def drop_below(self, slot: int) -> None:
-        """Delete the files that have only slots below this one, and end the present file, so that it can follow."""
+        """Delete the files that have only slots below ``slot``. End the current file, so a later call can delete it."""
         self.end_file()
         with machine_faults(self._directory):
             for path, following in pairwise(_oldest_first(self._directory)):
@@ -112,7 +115,7 @@ def _segments(directory: Path, slot: int) -> Iterator[Segment]:
     for path, following in zip(paths, [*paths[1:], None], strict=False):
         if following is not None and slot_of(following) <= slot:
             continue
-        with suppress(StorageCorrupt, FileNotFoundError):  # A crash has cut it off; its replica has just dropped it.
+        with suppress(StorageCorrupt, FileNotFoundError):  # Cut short by a crash, or just deleted by its replica.
             for segment in decode_segments(path.read_bytes(), str(path)):
                 if segment.first_slot > slot:
                     return

@@ -5,8 +5,8 @@ the next process finds it without any fsync. The data must not outlive the kerne
 part of them may be missing. Therefore the path contains Ray's id of the node. A node that is started again has a new
 id, and its members begin without data (Rule P3).
 
-**A full or removed directory never stops a member.** It goes on with what it has in memory, reports a ``fault``, and
-writes everything again when it can. Until then the death of its process counts as the loss of its data.
+**A full or removed directory never stops a member.** The member goes on with what it has in memory, reports a
+``fault``, and writes everything again when it can. If its process dies before that, the member has lost its data.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ class _ScratchData:
     """One member's directory, ``SCRATCH/RUN/MEMBER``, which this process has locked unless there is a ``fault``."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises ``StorageBusy`` if another process has the directory, ``StorageFailed`` if its data cannot be read."""
+        """Create and lock the directory. If that fails and the directory has no data, only set ``fault``.
+
+        Raises ``StorageBusy`` if another process has locked it, ``StorageFailed`` if its data cannot be read.
+        """
         self.directory = directory
         #: Why the files do not have the member's data at the moment; empty if they do.
         self.fault = ""
@@ -154,15 +157,15 @@ class Journal(_ScratchData):
     """An acceptor's records in one file: a frame with its incarnation, and then a frame for each ``append``.
 
     **The file has every record that was appended, or it is empty.** So an acceptor that finds its incarnation there has
-    forgotten nothing that it said. A last frame that is cut short was never answered, and is dropped. A file with any
-    other damage counts as empty.
+    forgotten no promise and no vote. An incomplete last frame is dropped: the acceptor never sent the answers that
+    depend on it. A file with any other damage counts as empty.
     """
 
     def __init__(self, directory: Path, *, incarnation: int, least_bytes: int) -> None:
         """Open the journal, or begin one with the fresh ``incarnation``.
 
-        Truncated records stay in the file until it is rewritten. A rewrite is due when the file has twice its size
-        after the last rewrite, plus ``least_bytes``.
+        Truncated records stay in the file until it is rewritten. A rewrite is due when the file is larger than
+        ``least_bytes`` plus twice the size that it had after the last rewrite.
         """
         super().__init__(directory)
         self.incarnation = incarnation
@@ -306,7 +309,7 @@ class ScratchSnapshots(_ScratchData):
     def __init__(self, directory: Path, *, ensemble: str) -> None:
         super().__init__(directory)
         self._ensemble = ensemble
-        #: The file of the last snapshot, and its size. After a fault it does not exist.
+        #: The path and size of the last snapshot. After a fault, there may be no file at that path.
         self._last: tuple[Path, int] | None = None
 
     @property

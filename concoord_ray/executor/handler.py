@@ -30,8 +30,8 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.introspection import text_of
 
-#: A job ends early, after a whole slot, once it has taken this long. Its replies can then be sent, and a crash in a
-#: later slot does not hold them up.
+#: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
+#: be sent, and a crash in a later slot does not hold them up.
 _JOB_S = 0.25
 
 

@@ -87,7 +87,7 @@ class _ReplicaLink:
         self._socket.sendall(frames(encode_message(response)))
 
     def leave(self) -> None:
-        """Give up the socket and the marker in a newly forked process, since they belong to its parent."""
+        """In a newly forked process, close the socket and stop writing to the marker: both belong to the parent."""
         self._socket.close()
         MARKER.memory = bytearray(SIZE_BYTES)
 
@@ -110,10 +110,10 @@ class _ReplicaLink:
 
 
 def _has_threads() -> bool:
-    """Return whether a library has started a thread that it may miss in a fork."""
+    """Return whether a library has started a thread. A fork copies no such thread, so the library may fail there."""
     try:
         threads = list(Path("/proc/self/task").iterdir())
-    except OSError:  # Not Linux: only Python's own are known.
+    except OSError:  # Not Linux: only Python's own threads can be counted.
         return threading.active_count() > 1
     names = []
     for thread in threads:
@@ -136,12 +136,13 @@ def _note_collection(phase: str, _: Any) -> None:
 def main(socket_descriptor: int, marker_descriptor: int) -> None:
     """Serve the replica until it closes the connection. Standard input has the arguments of ``RequestHandler``.
 
-    Standard input then stays open for as long as the replica lives. The first process to see it close kills all of the
-    replica's executor processes, which form one process group. This is needed because an executor may be stuck in a
-    method, and would never notice by itself.
+    Standard input then stays open for as long as the replica lives. The replica's executor processes form one process
+    group, and the first of them to see standard input close kills the whole group. Otherwise an executor that is stuck
+    in a method would never notice that the replica has died.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # A core dump would delay the standby's start.
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):  # Sent to the group, they would end the standby too.
+    # If one of these signals were sent to the process group, it would end the standby too.
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
     with contextlib.suppress(EOFError, OSError):

@@ -7,9 +7,9 @@ Each module imports only from those below it:
 - ``keyed_calls``: executes a call with an idempotency key once.
 - ``lifecycle``: creates, upgrades and deletes objects.
 - ``quarantine``: applies the verdicts on faulty user code.
-- ``freezing``: stops a group of objects from running any code, and lets it run again.
+- ``freezing``: suspends an object or freezes a whole group, and undoes that.
 - ``snapshot``: turns the state into bytes, and back.
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
 - ``state``: declares the state that all of these work on.
-- ``reply_digests``: sums up replies, so that replicas can compare them.
+- ``reply_digests``: computes digests of replies, so that replicas can compare them.
 """

@@ -73,30 +73,32 @@ _WAITS_NO_MORE = CallTimeout(
 #: A session remembers this many of its Ray tasks that have ended.
 _ENDED_TASKS = 1000
 
-#: New calls are refused when too many results are unacknowledged. Calls that were already in flight are executed. Their
-#: results are dropped only when one session has ``max_kept_bytes``, or all together have this multiple of that ...
+#: New calls are refused when too many results are unacknowledged, but calls that were already in flight are executed.
+#: The result of such a call is dropped only if its session would exceed ``max_kept_bytes``, or all sessions together
+#: would exceed this multiple of ``max_kept_bytes``.
 _EXCESS = 2
-#: ... unless they are smaller than this.
+#: A result below this size is never dropped because of ``max_kept_bytes``.
 _SMALL_BYTES = 1 << 10
 
 #: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
 #: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
 _MAX_TIMER_GROWTH = 50_000
-#: The timers of deleted objects are removed in bulk, once there has been a deletion for every this many timers.
+#: The timers of deleted objects are removed in bulk, when the number of all timers is at most this multiple of the
+#: number of deletions since the last removal.
 _TIMERS_PER_DELETION = 32
 
 #: Maximum length of ``Batch.crowded``.
 _MOST_CROWDED = 1000
 
 _ERROR_CHARACTERS = 300
-#: The end of a timer's traceback is kept, up to this length.
+#: A longer traceback of a timer's callback is cut to its last characters, this many of them.
 _TRACEBACK_CHARACTERS = 4000
 #: A timer's traceback is not logged if its object has had the same one within this time.
 _LOG_AGAIN_S = 60.0
 
 
 class Calls(Host):
-    """The calls and sessions of one ensemble. Primitives know this class by its interface ``Effects``."""
+    """The calls and sessions of one ensemble. It implements ``Effects``, the interface that primitives use."""
 
     def __init__(self, ensemble: str, config: Config) -> None:
         #: Replaced when a snapshot is restored.
@@ -105,12 +107,12 @@ class Calls(Host):
         self.applied = Applied()
         #: The slot and entry that are being executed.
         self.marker = MARKER
-        #: False only while no timer is set, as in most slots. It spares those slots a look at the timers.
+        #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
         self.may_have_timers = False
         #: How many random generators each object has asked for in this slot.
         self.draws: dict[int, int] = {}
         self._config = config
-        #: Answers below this size are kept without a look at any limit.
+        #: An answer below this size skips the size checks of ``_bounded``.
         self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
         #: The number of objects deleted since their timers were last removed.
         self._deletions = 0
@@ -122,7 +124,7 @@ class Calls(Host):
         self.applied.replies.append(as_reply(entry, answer))
 
     def keep(self, session: Session, seq: int, answer: Answer) -> None:
-        """Reply to a call, and keep the answer with the call's grants until the client acknowledges it."""
+        """Reply to a call, and store the answer and the call's grants until the client acknowledges the reply."""
         state = self.state
         if len(answer.payload) >= self._small_bytes:
             answer = self._bounded(session, seq, answer)
@@ -164,7 +166,7 @@ class Calls(Host):
             self.applied.raised.append(Verdict((object_id,), method, cause, slot, entry, kind, is_missing_code=True))
         return answer
 
-    # Limits on unacknowledged answers. The log says whose calls are refused, so every replica refuses the same ones.
+    # Limits on unacknowledged answers. ``Batch.crowded`` names the sessions to refuse, so all replicas agree on them.
 
     def refusal(self) -> Answer:
         """Return the ``Overloaded`` refusal for a call whose session has too many unacknowledged results."""
@@ -178,9 +180,10 @@ class Calls(Host):
         return refuse(Overloaded(text))
 
     def crowded(self) -> tuple[int, ...]:
-        """Return the sessions whose next calls should be refused.
+        """Return the sessions whose next calls should be refused, because their unacknowledged answers are too large.
 
-        Result sizes differ between replicas, so this takes effect only once the leader has put it into a batch.
+        Result sizes differ between replicas, so calls are refused only once the leader has put this list into
+        ``Batch.crowded``.
         """
         config, sessions = self._config, self.state.sessions
         limit = config.max_unacknowledged_bytes
@@ -192,8 +195,8 @@ class Calls(Host):
     def _bounded(self, session: Session, seq: int, answer: Answer) -> Answer:
         """Return the answer, or a refusal if the result is too large to be sent or kept.
 
-        Replicas may differ here, since their pickles have other sizes. That does no harm: all of them have executed the
-        call, and the state does not depend on answers.
+        Replicas may decide differently, since their pickles of one result can differ in size. That does no harm: every
+        replica has executed the call, and the state does not depend on answers.
         """
         config, size, kept_bytes = self._config, len(answer.payload), self.state.kept_bytes
         if size > config.max_payload_bytes:
@@ -236,7 +239,10 @@ class Calls(Host):
         self.reply_once(entry, value(session_id))
 
     def expire_session(self, entry: Entry, command: ExpireSession) -> None:
-        """End a session, unless it has logged something that the proposer of the command had not seen (Rule R3)."""
+        """End a session, unless it has an entry in a slot after ``command.seen_slot`` (Rule R3).
+
+        The proposer of the command had not seen such an entry.
+        """
         session = self.state.sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
             if not (session.holdings or session.parked or self._holds_frozen(session)):
@@ -248,7 +254,10 @@ class Calls(Host):
             self.reply_once(entry, value(None))
 
     def end_session(self, session: Session) -> None:
-        """End a session. Its calls are withdrawn first, so that none of them is granted what is then released."""
+        """End a session: withdraw its parked calls, and then release its locks and other grants.
+
+        In the opposite order, a released lock could be granted to one of the session's own parked calls.
+        """
         state = self.state
         scopes = list(session.holdings)
         self._tell_losing(session, scopes)
@@ -266,16 +275,16 @@ class Calls(Host):
         self.applied.ended.append(session.id)
 
     def end_task(self, session: Session, task: str) -> None:
-        """End one Ray task of a live session: release what it holds, and cancel its calls that wait to hold something.
+        """End one Ray task of a live session: release what the task holds, and cancel its calls that wait to acquire.
 
-        Its other calls go on waiting, as the calls of a Ray actor outlive the task that made them (Rule R5).
+        The task's other calls go on waiting, just as calls of a Ray actor outlive the task that made them (Rule R5).
         """
         session.ended_tasks[task] = None
         if len(session.ended_tasks) > _ENDED_TASKS:
             frozen = (group.frozen for group in self.state.frozen_with_holders)
             # Thawing a group releases what ended tasks held in it, so those tasks must be remembered until then.
             needed = {scope for each in frozen if each is not None for scope, _ in each.holdings}
-            # So must the tasks whose guarded calls have yet to run.
+            # An ended task must also be remembered while one of its calls waits for a ``@when`` guard.
             needed.update(waiter.owner.scope for waiter in session.parked.values() if not has_run(waiter))
             oldest = next((each for each in session.ended_tasks if Scope(session.id, each) not in needed), None)
             if oldest is not None:
@@ -291,7 +300,7 @@ class Calls(Host):
             self._strip(session, scope, [session.parked[seq]] if seq in session.parked else [])
 
     def _strip(self, session: Session, scope: Scope, parked: Iterable[Waiter]) -> None:
-        """Release an ended task's grants, and cancel its calls in ``parked`` that wait for a grant.
+        """Release what an ended task holds, and cancel its calls in ``parked`` that wait to acquire, say, a lock.
 
         The steps are in the same order as in ``end_session``.
         """
@@ -340,7 +349,7 @@ class Calls(Host):
         return CancelResult.APPLIED
 
     def end_wait(self, session: Session, seq: int) -> Answer:
-        """Let a parked call time out now. A call without a timeout goes on waiting."""
+        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
         waiter = session.parked.get(seq)
         if waiter is not None and waiter.deadline_ns is not None and self.state.objects.group(owner_of(waiter)):
             waiter.deadline_ns = None
@@ -349,7 +358,10 @@ class Calls(Host):
         return value(None)
 
     def _void_frozen(self, session: Session, seq: int) -> bool:
-        """Have a call's grants in a frozen group given back when that group thaws. Returns whether it has any."""
+        """Move a call's grants in a frozen group to ``Frozen.void_grants``, which are given back at the thaw.
+
+        Returns whether the call had any such grants.
+        """
         for group in dict.fromkeys(map(self.state.objects.group, self.state.quarantines.cases)):
             frozen = None if group is None else group.frozen
             if frozen is not None and (own := [each for each in frozen.grants if each[:2] == (session.id, seq)]):
@@ -366,7 +378,7 @@ class Calls(Host):
                     grant.primitive._give_back(grant.detail)
 
     def withdraw(self, waiters: Collection[Waiter]) -> None:
-        """Take waiters out of their queues for good. Their calls still have to be answered.
+        """Unpark waiters and remove them from their queues. This does not answer their calls.
 
         All waiters are removed before any primitive's ``_gone`` hook is called. Otherwise that primitive might grant
         something to one of the waiters that are about to leave.
@@ -382,7 +394,7 @@ class Calls(Host):
     def _may_run(self, primitive: Primitive, hook: str) -> bool:
         """Return whether the group of a primitive still exists, so that one of its hooks may run.
 
-        A hook may reach user code, so the primitive's object is blamed for any fault from here on.
+        A hook may run user code, so this also sets the executor's marker to blame the primitive's object for any fault.
         """
         mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
         return self.state.objects.group(primitive.object_id) is not None
@@ -415,7 +427,8 @@ class Calls(Host):
         fired = False
         growth: dict[int, int] = {}
         while (due := state.timers.pop_due(state.time_ns)) is not None:
-            if state.objects.group(owner_of(due)) is None:  # Of a deleted object; after a restore it is only a stub.
+            # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
+            if state.objects.group(owner_of(due)) is None:
                 continue
             fired = True
             with entered(self.own_context()):
@@ -433,7 +446,11 @@ class Calls(Host):
             self.answer(waiter, result)
 
     def _ring(self, alarm: Alarm, growth: dict[int, int]) -> None:
-        """Ring an alarm. ``growth`` counts for each object the timers set in this slot, less those that have rung."""
+        """Ring an alarm. Raises Overloaded if its object's timers have grown by over ``_MAX_TIMER_GROWTH``.
+
+        ``growth`` has, by object id, the number of timers that alarms have set in this slot, minus the number of alarms
+        that have rung.
+        """
         owner, before = owner_of(alarm), self.state.timers.n_set
         if type(alarm.primitive) is Timer:
             record = self.state.objects.record(owner)
@@ -449,7 +466,7 @@ class Calls(Host):
             raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
 
     def _timer_raised(self, timer: Timer, error: Answer) -> None:
-        """Record the exception of a timer's callback, which has no caller: for ``inspect``, the log and the metrics."""
+        """Record the exception of a timer's callback for ``inspect``, logging and the metrics. No caller gets it."""
         self.note_error(timer.object_id, timer._name, error)
         self.applied.timer_errors += 1
         text, now_s = error_text(error.payload)[-_TRACEBACK_CHARACTERS:], self.state.wall_ns / 1e9
@@ -471,9 +488,10 @@ class Calls(Host):
                 each.deadline_ns = None
 
     def drop_alarms_of_deleted(self, count: int) -> None:
-        """Record that ``count`` objects were deleted, and drop their alarms, which would keep them in memory.
+        """Record that ``count`` objects were deleted, and from time to time drop the alarms of deleted objects.
 
-        This takes a look at every timer, so with many timers it is done only after many deletions.
+        Those alarms would keep the deleted objects in memory. Finding them scans all timers, so with many timers the
+        scan runs only after many deletions.
         """
         state = self.state
         self._deletions += count
@@ -506,10 +524,9 @@ class Calls(Host):
     def random(self) -> random.Random:
         """Return a new random generator that is seeded alike on every replica.
 
-        The seed consists of the ensemble, the slot, the object, and the number of its earlier draws in this slot.
-
-        Other objects' draws do not affect the seed, so a verdict that skips their calls changes no numbers of this
-        object.
+        The seed consists of the ensemble, the slot, the object, and the number of generators that the object has asked
+        for in this slot. It does not depend on other objects, so a verdict that skips their calls does not change this
+        object's random numbers.
         """
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1

@@ -1,11 +1,13 @@
-"""Suspend one object, or freeze a whole group, and let them go on again. Quarantines are built on this.
+"""Suspend one object, or freeze a whole group, and undo that. These are the two forms of quarantine.
 
-Suspending an object answers its parked calls, refuses new ones, and puts its timers on hold as they come due. Its state
-stays in use: the other objects of its group can reach it, and what sessions hold in it is released as ever.
+Suspending an object answers its parked calls, refuses new ones, and postpones each of its timers that comes due. The
+object's state stays in use: the other objects of its group can access it, and its locks and other grants are still
+released as usual.
 
-Freezing a group stops all of its code. It answers the group's parked calls, and sets aside its alarms and what sessions
-hold in it. So no timeout and no end of a session can reach the group. Thawing puts these back, makes the releases that
-have come meanwhile, and catches up on what has ended.
+Freezing a group stops all of its code. The group's parked calls are answered, and its alarms and the grants that
+sessions have in it move into a ``Frozen`` record. So neither a timeout nor the end of a session runs code of the group.
+**Thawing** moves the alarms and grants back, executes the releases that have arrived meanwhile, and releases the grants
+of the scopes that have ended meanwhile.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from concoord_ray.store.keys import UsedKey
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import value
 
-#: A frozen group keeps this many releases, and refuses further ones like other calls.
+#: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
 _MOST_RELEASES = 100_000
 
 
@@ -42,9 +44,10 @@ def is_suspended(calls: Calls, object_id: int) -> bool:
 
 
 def suspend(calls: Calls, record: Record, answer: Answer, *, runs_releases: bool) -> None:
-    """Suspend an object of a running group. Its parked calls, and all later ones, get ``answer``.
+    """Suspend an object whose group is not frozen. Its parked calls, and all later calls, get ``answer``.
 
-    The parked calls are withdrawn like cancelled ones, since they may wait in a primitive that other objects use.
+    With ``runs_releases``, calls that give back a grant still run. The parked calls are withdrawn like cancelled ones,
+    since they may wait in a primitive that other objects use.
     """
     state, object_id = calls.state, record.info.object_id
     record.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
@@ -57,7 +60,7 @@ def suspend(calls: Calls, record: Record, answer: Answer, *, runs_releases: bool
 
 
 def _end_suspensions(calls: Calls, records: Iterable[Record]) -> None:
-    """Let objects take calls again. Their timers that are on hold fire in the next slot."""
+    """End the suspension of these objects. Their timers that came due meanwhile fire in the next slot."""
     state = calls.state
     suspended = {record.info.object_id: record for record in records if record.suspension is not None}
     for record in suspended.values():
@@ -67,7 +70,8 @@ def _end_suspensions(calls: Calls, records: Iterable[Record]) -> None:
         for alarm in alarms:
             if alarm.deadline_ns == ON_HOLD_NS and owner_of(alarm) in suspended:
                 alarm.deadline_ns = state.time_ns + 1
-        state.timers.reset(alarms)  # The old deadlines would be live again if the timers were put on hold once more.
+        # Rebuild the heap. Its old ``ON_HOLD_NS`` entries would become live again in another suspension.
+        state.timers.reset(alarms)
         calls.may_have_timers = True
 
 
@@ -98,7 +102,11 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
 
 
 def keep_release(calls: Calls, session: int, seq: int, command: Call, *, is_in_incident: bool = False) -> bool:
-    """Keep a call that gives back a grant until its group thaws, if that is frozen. Returns whether it does."""
+    """Store a call that gives back a grant in a frozen group, to execute it when the group thaws.
+
+    Returns False, and stores nothing, if the group is not frozen, the method gives back no grant, or the group has
+    ``_MOST_RELEASES`` stored releases already.
+    """
     state = calls.state
     group = state.objects.group(command.object_id)
     if group is None or group.frozen is None or not state.objects.gives_back(command):
@@ -111,7 +119,7 @@ def keep_release(calls: Calls, session: int, seq: int, command: Call, *, is_in_i
 
 
 def thaw(calls: Calls, object_id: int) -> None:
-    """Let an object go on: load and thaw its group if that is frozen, and else end the object's suspension.
+    """Load and thaw an object's group if the group is frozen. Otherwise end the object's suspension.
 
     Raises, and changes nothing, if the group cannot be loaded.
     """
@@ -126,7 +134,7 @@ def thaw(calls: Calls, object_id: int) -> None:
 
 
 def _thaw_loaded(calls: Calls, group: Group, frozen: Frozen) -> None:
-    """Thaw a loaded group, and tell its primitives of the calls and scopes that have ended while it was frozen."""
+    """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that ended while it was frozen."""
     group.frozen = None
     calls.state.note_holders(())
     ended = calls.state.inbound.put_back(frozen)
@@ -146,9 +154,10 @@ def _thaw_loaded(calls: Calls, group: Group, frozen: Frozen) -> None:
 
 
 def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
-    """Make a kept release. Its caller has got None already, so its result or exception is dropped.
+    """Execute a release that ``keep_release`` has stored. The call is answered already, so its outcome is dropped.
 
-    A release among discarded calls is made only while its caller holds something, since its grant may be discarded too.
+    A release with ``is_in_incident`` belongs to kept calls that were discarded, perhaps with the call that acquired the
+    grant. Such a release is executed only if the caller's scope holds a primitive of the group.
     """
     state, call = calls.state, release.call
     context = CallContext(calls, release.session, release.seq, call.owner, call.object_id)
@@ -177,11 +186,12 @@ def _uses_key(calls: Calls, call: Call) -> bool:
 
 
 def adopt(calls: Calls, source: Calls, object_id: int) -> None:
-    """Replace an object's frozen group by a copy of its frozen group in another state machine, with its keys.
+    """Replace an object's frozen group, and the group's idempotency keys, by copies from the state machine ``source``.
 
-    The group may have more objects in ``source``. It keeps the releases that have come after the last slot there.
-    Raises ValueError if it would replace a group that is not frozen, or only some objects of a group. Nothing has
-    changed then.
+    The group in ``source`` must be frozen too. It may have more objects, and so replace several groups. The stored
+    releases of the replaced groups carry over if they are from slots that ``source`` has not executed.
+
+    Raises ValueError, and changes nothing, if a group to be replaced is not frozen, or has objects that the copy lacks.
     """
     objects, theirs = calls.state.objects, source.state.objects.group(object_id)
     if theirs is None or theirs.frozen is None or objects.record(object_id) is None:

@@ -20,7 +20,8 @@ from concoord_ray.store.keys import UsedKey
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import raised, refuse, value
 
-#: Makes the answer from a method's result, given session, seq, object, method and result. None if it has one already.
+#: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
+#: answered already.
 Finish = Callable[[Session, int, int, str, Any], "Answer | None"]
 
 
@@ -33,10 +34,10 @@ class KeyedCalls:
         self._finish = finish
 
     def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer:
-        """Return the answer that the key has. If the key is new, execute the call first.
+        """Return the answer that is stored for ``key``. If the key is new, execute the call first.
 
         A call that the ensemble refuses, for example during a quarantine, does not use up its key. A release that
-        is kept for a frozen group uses it up when the group thaws.
+        ``keep_release`` stores for a frozen group uses up its key when the group thaws.
         """
         state, config = self._calls.state, self._config
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
@@ -64,7 +65,11 @@ class KeyedCalls:
         return answer
 
     def _store(self, command: Call, key: CallKey, answer: Answer) -> None:
-        """Add the key of an executed call. A result that could not stay, or could not be sent, displaces no other."""
+        """Store the key of an executed call, with the call's answer.
+
+        A result above ``max_idempotency_bytes`` or ``max_payload_bytes`` is left out, so that it does not evict the
+        results of other keys.
+        """
         state, config = self._calls.state, self._config
         fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
         call = command.object_id, key.text, command.method, key.fingerprint
@@ -115,7 +120,7 @@ class KeyedCalls:
 
 
 def _not_with_key(method: str, what: str, decorator: str) -> Answer:
-    """Return the error for a call with an idempotency key whose method, without a decorator, waited or acquired."""
+    """Return the error for a keyed call whose method waited or acquired a grant, but lacks ``decorator``."""
     text = (
         f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
         f"with @concoord.{decorator}, and call it without a key."

@@ -39,7 +39,7 @@ class Lifecycle:
         self._config = config
 
     def create(self, session: Session, seq: int, command: Create) -> Answer:
-        """Create an object, or return the existing one of that name if the command allows it."""
+        """Create an object. With ``command.get_if_exists``, return the object of that name and class if it exists."""
         state = self._calls.state
         object_id, method = state.objects.next_id, f"{command.class_name}.__init__"
         mark(object_id, method, FaultKind.CONSTRUCTOR)
@@ -67,8 +67,9 @@ class Lifecycle:
     def upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and end its quarantine if it has one.
 
-        An upgrade to a version that the object has, or has had, does nothing. The exception is an object that stores
-        values of classes from another version of Python: its present class comes with new copies of those.
+        An upgrade to a version that the object has, or has had, does nothing. There is one exception: an upgrade to the
+        present version runs if the object's group has code for another version of Python, because the command brings
+        new copies of those classes.
         """
         record = self._calls.state.objects.record(command.object_id)
         if record is None:
@@ -81,7 +82,7 @@ class Lifecycle:
         return value(self._calls.state.objects.info(command.object_id))
 
     def reinstate(self, command: Reinstate) -> Answer:
-        """Add a copy of a group from an earlier state. It is quarantined, so that ``Resume`` loads it."""
+        """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
         state = self._calls.state
         if state.objects.find(command.name) is not None:
             return refuse(ObjectExists(f"An object called {command.name!r} exists. Delete it, or give another as to=."))

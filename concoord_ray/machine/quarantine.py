@@ -1,6 +1,6 @@
 """Quarantine: apply the verdicts in the log to the replicated state, and resume objects (Rules R21 and R22).
 
-A verdict takes effect just before the entry at fault. It costs as little as will do:
+A verdict takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
 
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
@@ -57,20 +57,20 @@ from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, va
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
-#: The faults that suspending one object would not stop.
+#: The kinds of fault that would recur if only one object were suspended, so that its whole group must be frozen.
 _OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK)
 _KEPT = OutcomeUnknown(
     "The object was quarantined while the log was replayed. This call is kept, and takes effect when the object is "
     "resumed or upgraded: do not repeat it."
 )
-#: Objects whose finalizers crash or hang. They live as long as the process.
+#: Objects whose finalizers crash or hang. This list keeps them alive, so that the finalizers never run.
 _never_finalized: list[Any] = []
 
 
 class CannotExecute(Exception):
-    """A fault that stops the slot, since it cannot be sent to a caller as an answer.
+    """This replica cannot execute the current slot, because it lacks code or data.
 
-    This replica lacks code or data that other replicas may have.
+    The error is not sent to a caller as an answer, because other replicas may have what this replica lacks.
     """
 
     def __init__(self, fault: Verdict) -> None:
@@ -97,8 +97,8 @@ class Quarantines:
         """``new_scratch`` restores a snapshot in a new state machine, without loading the given objects."""
         self._calls = calls
         self._new_scratch = new_scratch
-        #: Set by ``enforce`` for the next entry: its answer if a verdict refuses it, and the verdict on its
-        #: constructor.
+        #: ``enforce`` sets these for the next entry. ``_refusal`` is the entry's answer if a verdict refuses the entry.
+        #: ``_creation_at_fault`` is the verdict if the entry is a ``Create`` whose new object the verdict blames.
         self._refusal: Answer | None = None
         self._creation_at_fault: Verdict | None = None
 
@@ -129,7 +129,8 @@ class Quarantines:
         ended = {each for each in state.cases if not self._is_quarantined(each)}
         waiting = {case.component for each, case in state.cases.items() if case.incident and each not in ended}
         for each in ended:
-            if state.cases[each].component not in waiting:  # Otherwise other objects' kept calls still involve it.
+            # The case stays while another object of the same component has kept calls to replay.
+            if state.cases[each].component not in waiting:
                 del state.cases[each]
         needed = {case.incident for case in state.cases.values()}
         state.incidents = {
@@ -145,9 +146,9 @@ class Quarantines:
     # Verdicts.
 
     def begin_slot(self, batch: Batch, verdicts: Sequence[Verdict]) -> None:
-        """Record a slot, and the verdicts about it, in each ``Incident`` that covers the slot.
+        """Append a slot's batch, and the verdicts on faults in that slot, to each ``Incident`` that covers the slot.
 
-        A verdict that keeps calls for a later replay opens an incident. Incidents that end at this slot are closed.
+        A verdict with ``keeps_calls`` opens an incident. Incidents that end at this slot are closed.
         """
         incidents = self._state.incidents
         for verdict in verdicts:
@@ -161,10 +162,11 @@ class Quarantines:
         self._state.pending += verdicts
 
     def end_slot(self, logged: Iterable[Verdict]) -> bool:
-        """Handle the verdicts that this slot carries. Returns whether one of them came too late.
+        """Handle ``logged``, the verdicts in this slot's batch. Returns whether one of them came too late.
 
-        Most were applied at the slot of their fault, and stop being pending now. A verdict is too late if this replica
-        did not know it at that slot. Such a verdict is applied now, to the present state.
+        Usually a verdict was applied at the earlier slot of its fault, and now only leaves ``QuarantineState.pending``.
+        A verdict is too late if this replica executed the slot of the fault without knowing the verdict. Such a verdict
+        is applied now, to the present state.
         """
         is_late = False
         for verdict in logged:
@@ -179,8 +181,11 @@ class Quarantines:
     def enforce(self, verdicts: Iterable[Verdict], entry: Entry | None) -> None:
         """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests.
 
-        Groups are frozen first. Suspending an object runs hooks, and one of the verdicts may be about these. A fault
-        that recurs after its command was refused lies in the entry's acknowledgements, and so costs a quarantine.
+        Verdicts that freeze a group are applied first, because suspending an object runs hooks of primitives, and one
+        of the verdicts may blame those hooks.
+
+        If one verdict has refused the entry's command, a second verdict on that entry quarantines its objects. The
+        command no longer runs, so the second fault must come from handling the entry's acknowledgements.
         """
         objects = self._objects
         for verdict in sorted(verdicts, key=_costs_group, reverse=True):
@@ -230,12 +235,12 @@ class Quarantines:
         return refuse(_KEPT)
 
     def begin(self, verdict: Verdict) -> None:
-        """Quarantine objects without a fault, because the command that is executing says so."""
+        """Freeze the groups of ``verdict.objects`` for a command such as ``Reinstate``, although nothing has failed."""
         for object_id in verdict.objects:
             self._freeze(object_id, verdict)
 
     def _quarantine(self, object_id: int, verdict: Verdict, command: Command | None) -> None:
-        """Apply a verdict to one object, which may be deleted. ``command`` is that of the entry at fault."""
+        """Apply a verdict to one object, which may be deleted. ``command`` is the command of the entry at fault."""
         group, record = self._objects.group(object_id), self._objects.record(object_id)
         if verdict.kind is FaultKind.FINALIZER or group is None:
             _never_finalized.extend(each.instance for each in (() if group is None else group.objects.values()))
@@ -246,7 +251,7 @@ class Quarantines:
             self._freeze(object_id, verdict)
         elif self._calls.state.unreadable:
             raise unreadable_fault(self._calls.state)
-        elif record is None:  # Only its timers still run.
+        elif record is None:  # The object is deleted, so only its timers still run.
             self._calls.cancel_timers_of(object_id)
         else:
             self._suspend(record, verdict, command)
@@ -255,7 +260,8 @@ class Quarantines:
         info, before = record.info, record.suspension
         runs_releases = before is None or before.runs_releases
         if type(command) is Call and command.object_id == info.object_id and self._objects.gives_back(command):
-            # The fault may be that of a guarded call which the release has woken. If not, there is a second verdict.
+            # The fault may lie in a guarded call that the release has woken, so releases go on unless the verdict names
+            # the release. If the release is at fault after all, a second verdict follows and stops them.
             runs_releases = before is None and not self._is_blamed(command, verdict)
         self._state.cases[info.object_id] = QuarantineCase(replace(verdict, objects=()), component=info.object_id)
         suspend(self._calls, record, refuse(_error(info, verdict, 0)), runs_releases=runs_releases)
@@ -328,10 +334,12 @@ class Quarantines:
         return value(None)
 
     def upgrade(self, record: Record, command: Upgrade) -> Answer | None:
-        """Give an object another class, which also gets its kept calls, and end its quarantine. Raises CannotExecute.
+        """Give an object another class, replay its kept calls with that class, and end its quarantine.
 
-        If the upgrade raises, nothing changes and the error is returned. If another object of the group could not be
-        pickled, it has None in place of a value now, and stays suspended until it is upgraded or resumed itself.
+        If the upgrade raises, nothing changes and the error is returned. Raises CannotExecute.
+
+        The group may be frozen because another of its objects could not be pickled. After the upgrade that other object
+        has None in place of the unpicklable value, so it stays suspended until it is itself upgraded or resumed.
         """
         object_id, data = command.object_id, record.group.data
         case = self._state.cases.get(object_id) if record.group.frozen is not None else None
@@ -426,17 +434,21 @@ class Quarantines:
 
 
 class _UpgradeRaised(Exception):
-    """Ends the replay of an incident, since the upgrade in it has raised."""
+    """Aborts the replay of an incident when the upgrade inside the replay has raised. ``answer`` is that error."""
 
     def __init__(self, answer: Answer) -> None:
         self.answer = answer
 
 
 def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: Verdict) -> Iterator[Batch]:
-    """Yield the batches to replay. Upgrade the object before the batch of its fault, or else as soon as it exists.
+    """Yield the batches to replay, and apply ``upgrade`` in ``scratch`` between two of them.
 
-    If the command at fault brought a class, the new class takes its place: it is constructed instead, and an upgrade to
-    the faulty class does nothing.
+    The upgrade comes just before the slot of ``fault``. If the object does not exist by then, the upgrade comes as soon
+    as it does.
+
+    If the command at fault is a ``Create``, it constructs the new class instead of the faulty one. If it is a
+    ``Create`` or an ``Upgrade``, its class is added to the object's ``history``, so that a replayed upgrade to the
+    faulty class does nothing.
     """
     state, remaining = scratch.state, iter(batches)
     objects, faulty = state.objects, None
@@ -477,7 +489,7 @@ def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotE
 
 
 def unreadable_fault(state: ReplicatedState) -> CannotExecute:
-    """Return a fault for the first object that could not be unpickled, and all that failed for the same reason."""
+    """Return one fault for the first object in ``state.unreadable`` and all others that have the same reason."""
     reasons = state.unreadable
     first, reason = next(iter(reasons.items()))
     info = state.objects.info(first)

@@ -25,11 +25,12 @@ from concoord_ray.store.uses import uses
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
-    """Return the answer to a read, or its encoded report. A command that may change the state is refused."""
+    """Return a read's ``Answer``, or a report encoded as bytes. A command that may change the state is refused."""
     handler = _HANDLERS.get(type(command))
     if handler is None:
         return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
-    mark(0, type(command).__name__)  # If this is slow, it is neither the last method nor a stuck executor.
+    # Set the marker, so that a slow read is not blamed on the last method or mistaken for a stuck executor.
+    mark(0, type(command).__name__)
     return handler(state, command)
 
 

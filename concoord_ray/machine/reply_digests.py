@@ -25,7 +25,7 @@ _ADDRESS = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 
 
 class ReplyDigests(msgspec.Struct, array_like=True):
-    """A running digest for each method of each object, up to ``limit`` of them. All further methods share one."""
+    """A running digest of replies for each (class, method, object). Those beyond ``limit`` share one digest."""
 
     limit: int = 4096
     #: By class, method and object.
@@ -49,8 +49,8 @@ def reply_digest(outcome: Outcome, payload: bytes, result: Any, *, seed: int) ->
     """Return the digest of a reply. It never depends on the bytes of a pickle, which differ between equal values.
 
     ``result`` is what a method returned (``Outcome.VALUE``) or raised (``Outcome.RAISED``); other outcomes ignore it.
-    ``seed`` chooses the sample of a large one. Memory addresses in the text of an exception are ignored: they come
-    from a default ``repr``, and say nothing about the state.
+    A large result is only sampled, and ``seed`` chooses the sample. Memory addresses in the text of an exception are
+    ignored: they come from a default ``repr``, and say nothing about the state.
     """
     if outcome is Outcome.PLAIN or outcome is Outcome.REFUSED:
         return payload

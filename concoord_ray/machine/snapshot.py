@@ -79,7 +79,7 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     gap: str = ""
 
 
-#: What the objects of one class have in common: its name, the flags of its methods, and its description.
+#: (class name, flags by method, ``About``), which is stored once for all objects of a class.
 _Interface = tuple[str, dict[str, int], About]
 
 
@@ -108,7 +108,7 @@ _decode_core = msgspec.msgpack.Decoder(_Core).decode
 
 
 class Written(NamedTuple):
-    """A snapshot, and one fault for each group that is not frozen and could not be restored from it."""
+    """A snapshot's bytes, and a fault for each group that is not frozen and would not load from those bytes."""
 
     data: ChunkedBytes
     faults: list[Verdict]
@@ -116,11 +116,12 @@ class Written(NamedTuple):
 
 @without_collections()
 def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> Written:
-    """Take a snapshot. The loaded groups that ``omit`` blames are left out, without running their code."""
+    """Take a snapshot. Loaded groups that a verdict in ``omit`` blames get no data, and their code is not run."""
     table = state.objects
     draft = _Draft(table, host, omit)
     try:
-        # The order matters: the state names the groups' targets, and the groups name interfaces and codes.
+        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add``
+        # collects the codes that the groups use, and ``stored`` collects their interfaces.
         stored_state = state.to_stored(draft.target_key)
         for group in table.groups():
             draft.add(group)
@@ -144,7 +145,7 @@ def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Sequence
 
 
 def copy_of(group: Group, table: ObjectTable, host: Host) -> Group:
-    """Return a frozen group as a snapshot would restore it, for another state machine."""
+    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
     draft = _Draft(table, host, ())
     draft.add(group)
     library = Library(draft.codes(group.codes))
@@ -160,9 +161,10 @@ def exported(group: Group, table: ObjectTable, host: Host) -> bytes:
 
 
 def imported(data: bytes, first_id: int, names: Mapping[int, str]) -> Group:
-    """Return an ``exported`` group, frozen and not loaded, with ids from ``first_id`` on. Raises ValueError.
+    """Decode the result of ``exported`` to a group that is frozen and not loaded. Raises ValueError.
 
-    ``names`` has the new names by the former ids. Other objects get no name.
+    The objects get new ids, from ``first_id`` on. ``names`` maps former ids to new names, and objects that are not in
+    ``names`` get no name.
     """
     found = _decode_exported(data)
     stored = found.group
@@ -182,7 +184,7 @@ class _Draft:
     def __init__(self, table: ObjectTable, host: Host, omit: Sequence[Verdict]) -> None:
         self._table = table
         self._writer = Writer(table.library, host)
-        #: The targets of each group with their indexes, by identity.
+        #: For each group: (index, target) by the identity of the target.
         self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
         self._frozen: dict[Group, Frozen] = {}
         self._interfaces: dict[tuple[str, int, int], int] = {}
@@ -191,7 +193,7 @@ class _Draft:
         self._instances: set[int] = set()
         self.interfaces: list[_Interface] = []
         self.data: dict[Group, ChunkedBytes] = {}
-        #: Why groups could not be pickled, or not unpickled again.
+        #: The fault of each group that could not be pickled, or whose pickle could not be loaded again.
         self.faults = {
             group: fault for fault in omit if (group := table.group(fault.objects[0])) and group.data is None
         }
@@ -219,7 +221,10 @@ class _Draft:
         self._instances.update(identity(record.instance) for record in group.objects.values())
 
     def _as_far_as_possible(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
-        """Call a method of the writer, and again with ``drops`` if it fails. Returns None if that fails too."""
+        """Return ``write()``. If that fails, record a fault for ``groups``, and try ``write(drops=True)``.
+
+        The second attempt writes None in place of values that cannot be pickled. Returns None if it fails too.
+        """
         try:
             return write()
         except SnapshotFailed as error:
@@ -237,7 +242,7 @@ class _Draft:
         return written
 
     def stored(self, group: Group) -> _StoredGroup:
-        """Describe a group that was added. Call this after ``codes``."""
+        """Return the entry in the snapshot's core for a group that was passed to ``add``. Call this after ``codes``."""
         objects = [self._object(each.info) for each in group.deleted.values()]
         objects += (
             self._object(each.info, each.code.id, each.history, each.timer_failure, each.suspension)
@@ -336,13 +341,14 @@ def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
             return None if group in failures else step(group, *args)
         except BaseException as error:  # User code may raise anything.
             if is_out_of_memory(error):
-                mark(0, "")  # The object is not to blame: it fitted into the replica that took the snapshot.
+                mark(0, "")  # Blame no object: the state did fit into the memory of the replica that took the snapshot.
                 raise
             failures[group] = summary_of(error) + raised_in(error)
             return None
 
     users = {code: group for group in reversed(groups) if group not in failures for code in group.codes}
-    # Load codes in their order of arrival. A class that is in several gets its globals from the first, as it did then.
+    # Load codes in their order of arrival. A class that is in several codes then gets its globals from the first of
+    # them, as it did when the codes arrived.
     for code in table.library.codes.values():
         if code in users and code.is_runnable and users[code].data:
             attempt(users[code], reader.load_code, code)

@@ -31,16 +31,17 @@ TargetKey = tuple[int, int]
 
 
 class QuarantineCase(msgspec.Struct, array_like=True):
-    """The reason why one object is quarantined."""
+    """The record of one quarantined object: its verdict, and the calls that it has yet to replay."""
 
     #: The verdict, without its list of objects, which may be long.
     verdict: Verdict
     #: The key of the incident that has calls to replay for this object; 0 if there is none.
     incident: int = 0
-    #: The number of those calls.
+    #: The number of calls to replay. A call that involves several objects is counted for only one of them.
     calls: int = 0
-    #: Objects that share state, or that one such call names together, have the same number. They are resumed together.
-    #: It is the id of the object at fault, unless kept calls have joined several groups.
+    #: Objects with the same component are resumed together. Objects have the same component if they are in one frozen
+    #: group, or one kept call involves them both. The number is the id of the object at fault, unless kept calls have
+    #: joined several groups.
     component: int = 0
 
 
@@ -59,7 +60,8 @@ class QuarantineState(msgspec.Struct, array_like=True):
     cases: dict[int, QuarantineCase] = {}
     #: By the slot at which the incident's stretch of the log ends, which is ``Verdict.answered_below``.
     incidents: dict[int, Incident] = {}
-    #: Verdicts that were applied at the slot of their fault, while the later slot that carries them is still ahead.
+    #: Verdicts that were applied at the slot of their fault. Each stays here until the later slot whose batch contains
+    #: it is executed.
     pending: list[Verdict] = []
 
 
@@ -141,8 +143,8 @@ class ReplicatedState(_PlainState, kw_only=True):
     kept_bytes: int
     #: The frozen groups in which a session holds something. ``note_holders`` updates the list.
     frozen_with_holders: list[Group]
-    #: Why this process could not load an object of a snapshot, by id, until a verdict has frozen the object. No entry
-    #: may execute before that.
+    #: For each object id, why this process could not load that object from a snapshot. An object stays listed until a
+    #: verdict has frozen it, and no entry may execute while any is listed.
     unreadable: dict[int, str]
 
     @property

@@ -112,11 +112,11 @@ class StateMachine:
         self._quarantines = quarantines = Quarantines(calls, self._scratch)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._keyed_calls = KeyedCalls(calls, config, self._finish)
-        #: While all unacknowledged answers together are smaller than this, no session has too many.
+        #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
         #: The sessions whose calls are refused in this slot.
         self._crowded: tuple[int, ...] = ()
-        #: The last slot with a stamp that was executed here.
+        #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
         self._handlers: dict[type, _CommandHandler] = {
             **dict.fromkeys(get_args(Command), _refuse_other),
@@ -169,7 +169,10 @@ class StateMachine:
         self.apply_batch(slot, decode_batch(batch_value))
 
     def apply_batch(self, slot: int, batch: Batch, verdicts: Sequence[Verdict] = ()) -> None:
-        """Execute one decoded slot. ``verdicts`` must include every known verdict about it, from this or later slots.
+        """Execute one decoded slot.
+
+        ``verdicts`` must include every known verdict on a fault in this slot, whether that verdict is logged in this
+        slot or in a later one.
 
         Raises CannotExecute. After any exception the state is undefined.
         """
@@ -179,7 +182,7 @@ class StateMachine:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         marker.slot, marker.entry = slot, BEFORE_ENTRIES
         calls.draws, self._crowded = {}, batch.crowded
-        if batch.last_token > state.last_token:  # A verdict has skipped calls that drew some.
+        if batch.last_token > state.last_token:  # A verdict has skipped calls that drew fencing tokens.
             state.last_token = batch.last_token
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
@@ -228,7 +231,8 @@ class StateMachine:
         state, quarantines, applied = self.state, self._quarantines, self.calls.applied
         quarantines.begin_slot(batch, verdicts)
         if any(each.answered_below == state.next_slot > 0 for each in state.quarantines.pending):
-            state.last_token += _TOKENS_IN_LOG  # Skipped calls may have drawn some, which must not repeat (Rule R19).
+            # Skipped calls may have drawn fencing tokens, which must not be issued again (Rule R19).
+            state.last_token += _TOKENS_IN_LOG
         quarantines.enforce([each for each in verdicts if each.entry == BEFORE_ENTRIES], None)
         if state.unreadable:
             raise unreadable_fault(state)
@@ -296,7 +300,8 @@ class StateMachine:
         elif entry.seq < 1:
             text = f"A session numbers its commands from 1; this one has the number {entry.seq}."
             calls.reply_once(entry, refuse(ProtocolViolation(text)))
-        elif type(command) is Acknowledge:  # Nothing depends on its reply, so that counts as acknowledged at once.
+        # Nothing depends on the reply to an ``Acknowledge``, so that reply counts as acknowledged at once.
+        elif type(command) is Acknowledge:
             state.kept_bytes -= session.acknowledge(((entry.seq, entry.seq),))
             calls.reply_once(entry, value(None))
         elif entry.seq in session.acknowledged:
@@ -385,7 +390,7 @@ class StateMachine:
         state = self.calls.state
         if seq in session.answers:
             state.grants.pop((session.id, seq), None)
-            return None  # It parked, and then woke itself, which answered it.
+            return None  # The call parked, and its own method then woke it, which stored the answer.
         if result is PARKED:
             if seq in session.parked:
                 return None
@@ -399,7 +404,8 @@ class StateMachine:
         answer = result if type(result) is Answer else state.objects.result(object_id, result)
         if answer.outcome is PLAIN:
             summary = answer.payload
-        elif answer is result:  # Only its pickle is left, and pickles of equal values differ: compare just the outcome.
+        # The result is already pickled, and pickles of equal values can differ. So digest only the outcome.
+        elif answer is result:
             summary = b""
             self.calls.note_error(object_id, method, answer)
         else:
@@ -483,7 +489,7 @@ class StateMachine:
         return snapshot.write(self.state, self.calls, extra, omit)
 
     def snapshot(self, extra: bytes = b"") -> ChunkedBytes:
-        """Return the data of ``save``. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
+        """Return the bytes of a snapshot. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
         data, faults = self.save(extra)
         if faults:
             raise SnapshotFailed(str(faults[0]), faults[0].objects[0])
@@ -510,9 +516,9 @@ class StateMachine:
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 
     def moved_to(self, ensemble: str) -> bytes:
-        """Return a snapshot from which another ensemble can start: this state, without view and size.
+        """Rewrite this state for a start of ``ensemble``, without stop-sign and size, and return a snapshot of it.
 
-        No process can renew a session of another ensemble, so those leases end at once.
+        If ``ensemble`` is a different ensemble, no process can renew the sessions there, so their leases are set to 0.
         """
         state = self.state
         for session in state.sessions.values() if ensemble != state.ensemble else ():
@@ -522,9 +528,9 @@ class StateMachine:
         return bytes(self.snapshot())
 
     def reinstatement(self, info: ObjectInfo, name: str) -> Reinstate:
-        """Return the command that gives another state machine a copy of an object, and of its group, under a name.
+        """Return the command that adds a copy of an object, and of its group, to another state machine.
 
-        The object must not be quarantined. Its group is frozen here afterwards.
+        The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
         """
         group = self.objects.group(info.object_id)
         assert group is not None
@@ -534,7 +540,9 @@ class StateMachine:
     def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""
         scratch = StateMachine(header(data).ensemble, self._config)
-        scratch.calls.marker = Marker()  # Its slots are old ones. A fault in them must name this machine's entry.
+        # The scratch machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed on
+        # the entry that the real state machine is executing.
+        scratch.calls.marker = Marker()
         scratch.restore(data, skip)
         return scratch
 

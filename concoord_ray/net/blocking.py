@@ -27,7 +27,7 @@ class BlockingConnection:
         timeout_s: float,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """Connect and run the handshake. Both, and every later ``receive``, must end within ``timeout_s`` from now.
+        """Connect and run the handshake. ``timeout_s`` from now is the deadline for this and every later ``receive``.
 
         Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails. Frames
         that arrive in the same read as the end of the handshake are dropped: the caller must not depend on what the
@@ -79,7 +79,7 @@ class BlockingConnection:
         raise TimeoutError("the peer does not answer")
 
     def _read(self) -> list[bytes]:
-        """Read once, and return the payloads that this completes."""
+        """Read from the socket once, and return the payloads that are now complete, if any."""
         data = self._sock.recv(_READ_BYTES)
         if not data:
             raise ConnectionResetError("the peer has closed the connection")

@@ -11,7 +11,8 @@ Invariants:
   never after ``close()``.
 - Frames arrive in the order in which they were sent, without gaps, until the connection ends; only urgent ones may
   overtake others, and each other. Frames that are lost with a connection are sent again by the layers above.
-- If more than ``_MAX_SEND_BUFFER_BYTES`` wait, the transport's own buffer included, the connection is cut.
+- If more than ``_MAX_SEND_BUFFER_BYTES`` wait to be sent, the transport's own buffer included, the connection is
+  aborted.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class WriteCoalescer:
     """Delays the writes of an event loop's connections, so that the frames of one turn are written together.
 
     Frames sent while a read is being handled are written when its handler returns, all others at the end of the turn.
-    Writing early saves a pass through the selector: a third of the latency of an echo on uvloop.
+    Writing right after the handler saves a pass through the selector, which is a third of an echo's latency on uvloop.
 
     A coalescer must not reference its loop, since the loop is its key in a ``WeakKeyDictionary``.
     """
@@ -103,11 +104,11 @@ def coalescer_of(loop: asyncio.AbstractEventLoop) -> WriteCoalescer:
 
 logger = logging.getLogger(__name__)
 
-#: Size of one write while more data is queued: large enough to cost little, small enough to be overtaken soon.
+#: Size of one write while more data is queued. Smaller writes add overhead, and larger ones delay urgent frames.
 _PIECE_BYTES = 128 << 10
 #: ``has_room`` is False while more than this is queued. Senders that can hold data back then wait.
 _SEND_WINDOW_BYTES = 16 << 20
-#: A connection with more than this in its queue is cut.
+#: A connection with more than this in its send queue is aborted.
 _MAX_SEND_BUFFER_BYTES = 256 << 20
 
 
@@ -170,7 +171,8 @@ class Connection(asyncio.Protocol):
         self._parser = FrameParser(max_frame_bytes)
         self._max_frame_bytes = max_frame_bytes
         self._whole_bytes = min(max_frame_bytes, _PIECE_BYTES)  # The longest payload that leaves in one piece.
-        # The send queue: lengths and payloads (or pieces), alternating; urgent ones, which go first; and the sizes.
+        # The send queue. In both lists, length headers alternate with payloads or pieces. ``_urgent`` is written first.
+        # ``_queued_bytes`` is the size of both lists together.
         self._outgoing: deque[bytes | memoryview] = deque()
         self._urgent: list[bytes] = []
         self._queued_bytes = 0
@@ -202,7 +204,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def send_buffer_bytes(self) -> int:
-        """Number of bytes sent that have not reached the kernel yet."""
+        """Number of bytes in the send queue and the transport's buffer, which have not reached the kernel yet."""
         return self._queued_bytes + self._transport.get_write_buffer_size()
 
     @property
@@ -241,8 +243,8 @@ class Connection(asyncio.Protocol):
     def send(self, payload: Payload, *, urgent: bool = False) -> bool:
         """Queue one frame. It is written when the running handler returns, or at the end of the loop's turn.
 
-        An ``urgent`` frame overtakes the whole queue if that is longer than one piece, and is queued normally
-        otherwise. So it may also overtake an earlier urgent frame, which found the queue short.
+        An ``urgent`` frame overtakes the ordinary queue if more than ``_PIECE_BYTES`` are queued, and joins the end of
+        that queue otherwise. So it may also overtake an earlier urgent frame that has joined the ordinary queue.
 
         Returns False, and drops the frame, if the connection is closing or its send buffer is full (which closes it).
         True does not promise delivery. Raises FrameTooLarge, with nothing sent, if ``payload`` is above the limit.
@@ -288,7 +290,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
-        """Write what is queued now. Optional: after the last send of a step it saves a turn of the loop."""
+        """Write the queued frames now. Calling this after the last ``send`` is optional, and saves a loop turn."""
         self._waiting = False
         self._write()
         self._tell_room()
@@ -445,7 +447,7 @@ class HandshakeFailed(ConcoordError):
 
 
 class HandshakeOutcome(NamedTuple):
-    """The end of a handshake: a connection, or an error and its kind."""
+    """The result of a handshake: either ``connection``, or ``error`` with the ``refusal`` reason that classifies it."""
 
     connection: Connection | None
     error: Exception | None = None
@@ -557,7 +559,11 @@ class HandshakeTransport(asyncio.Protocol):
         self._fail(RefusalReason.TIMEOUT, error)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, told: bool = False) -> None:
-        """End without a connection. If ``told``, a refusal is on its way to the peer, and is sent before closing."""
+        """End the handshake with an error, and close the transport.
+
+        ``told`` means that a refusal for the peer has been written to the transport. The transport then gets time to
+        send it; otherwise the transport is aborted.
+        """
         self._end()
         if self._transport is not None:
             if told:

@@ -20,8 +20,8 @@ _PIECE = 1 << 31
 _LAST = 1 << 30
 #: Without ``_PIECE``, the second bit marks the head of an ``Attached``.
 _HEAD = _LAST
-#: Parts of a payload below this size, or below a quarter of their read, are copied: a memoryview would keep the whole
-#: read in memory.
+#: A part of a payload is copied if it is smaller than this, or than a quarter of the buffer that it was read in. A
+#: memoryview of the part would keep that whole buffer in memory.
 _KEPT_BYTES = 16 << 10
 pack_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
@@ -46,7 +46,7 @@ Payload = bytes | Attached
 
 
 def frame(payload: bytes) -> bytes:
-    """Return ``payload`` as one frame. The connection checks its own, lower, limit."""
+    """Return ``payload`` as one frame. This checks ``LARGEST_FRAME_BYTES``, not a connection's lower limit."""
     if len(payload) > LARGEST_FRAME_BYTES:
         raise FrameTooLarge(f"{len(payload)} bytes do not fit into one frame (at most {LARGEST_FRAME_BYTES}).")
     if not payload:
@@ -62,7 +62,7 @@ def frames(payload: bytes) -> bytes:
 
 
 def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
-    """Yield ``payload`` in pieces of at most ``piece_bytes``: the length of each, then the piece itself.
+    """Cut ``payload`` into pieces of at most ``piece_bytes``. For each, yield its length header and then the piece.
 
     The head of an ``Attached`` comes first, and is not cut.
     """
@@ -80,7 +80,7 @@ def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
 
 #: The first bytes that a TLS client sends.
 TLS_HELLO = b"\x16\x03"
-#: The answer of a port without TLS to these. It lets the client tell such a port from a server that has died.
+#: What a port without TLS answers to ``TLS_HELLO``, so that the client can distinguish it from a server that has died.
 NO_TLS = b"This port has no TLS.\n"
 
 
@@ -106,9 +106,9 @@ class FrameParser:
     """Cuts a stream of bytes into payloads. No I/O.
 
     A frame is a 4-byte big-endian length, then that many bytes of payload. A large payload may be sent in pieces, each
-    with its own length, whose highest bit says that it is a piece, and the next bit whether it is the last. Whole
-    frames may come between the pieces of a payload, but pieces of another payload may not. A length with only the
-    second bit set marks the head of an ``Attached``. The pieces that follow the head are its value.
+    with its own length. The highest bit of a length marks a piece, and the second-highest bit marks the last piece.
+    Whole frames may come between the pieces of a payload, but pieces of another payload may not. The second-highest bit
+    without the highest marks the head of an ``Attached``. The pieces that follow the head are its value.
 
     - A payload has between one byte and the limit. Any other length is rejected as soon as its four bytes are there,
       before anything is buffered for it. After a violation neither parser nor connection is used again.
@@ -131,7 +131,8 @@ class FrameParser:
     def __init__(self, max_payload_bytes: int = sys.maxsize) -> None:
         self._max_payload_bytes = max_payload_bytes
         self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)
-        #: At most one of the next two is non-empty: an incomplete length, or the parts of an incomplete frame or piece.
+        #: ``_head`` has the first bytes of an incomplete length, and ``_chunks`` has those of an incomplete frame or
+        #: piece. At most one of the two is non-empty.
         self._head = b""
         self._chunks: list[bytes | memoryview] = []
         self._missing_bytes = 0
@@ -144,7 +145,7 @@ class FrameParser:
         self._attached_to = b""
 
     def feed(self, data: bytes) -> list[Payload]:
-        """Take ``data`` and return every payload that it completes.
+        """Parse the next bytes of the stream, and return every payload that they complete.
 
         Raises ProtocolViolation on a length that is zero or above the limit. Payloads completed earlier in the same
         ``data`` are then dropped, as is the connection.
@@ -199,7 +200,7 @@ class FrameParser:
         return length
 
     def _complete(self, payloads: list[Payload]) -> None:
-        """Finish a frame, a head or a piece, of which all chunks are there."""
+        """Process ``_chunks``, which now form a whole frame, head or piece. Add a finished payload to ``payloads``."""
         if not self._flags:
             payloads.append(b"".join(self._chunks))
         elif self._flags == _HEAD:
@@ -215,7 +216,10 @@ class FrameParser:
         self._chunks.clear()
 
     def _keep(self, chunk: bytes | memoryview) -> None:
-        """Keep part of an unfinished payload: a large part as it is, small ones copied into one buffer."""
+        """Add a chunk of an unfinished payload to ``_pieces``.
+
+        A chunk is copied into a buffer if it is small, or is a view of less than a quarter of its underlying buffer.
+        """
         pieces, size = self._pieces, len(chunk)
         if size >= _KEPT_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
             pieces.append(chunk)

@@ -10,9 +10,9 @@ of a connection has one object, which takes payloads and returns a ``Step``. The
 
 A proof is HMAC-SHA256 under the secret of (label, protocol version, connector's identity, listener's identity,
 connector's nonce, listener's nonce, channel binding). The label differs by direction, so a proof cannot be reflected. A
-nonce is 32 random bytes for one handshake, so a proof cannot be replayed. The identities prevent its use for
-another incarnation. The binding names the TLS connection, and prevents a relay between two TLS connections. Without TLS
-the bytes *after* the handshake are neither secret nor authenticated.
+nonce is 32 random bytes for one handshake, so a proof cannot be replayed. The identities keep a proof from being used
+for another incarnation. The binding names the TLS connection, and prevents a relay between two TLS connections. Without
+TLS the bytes *after* the handshake are neither secret nor authenticated.
 
 Either side may answer ``Refused`` and close. A refusal says only what an unauthenticated peer may know: protocol
 version, Python minor version, that the ensemble is another one, or "unauthorized". Error texts are made by the
@@ -122,8 +122,8 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
 
     Raises ConfigurationError if TLS is asked for but a file is not named, missing or invalid.
 
-    Each side shows Ray's own certificate (``RAY_TLS_SERVER_CERT``, ``RAY_TLS_SERVER_KEY``) and accepts what the CA in
-    ``RAY_TLS_CA_CERT`` has signed.
+    Each side presents Ray's own certificate (``RAY_TLS_SERVER_CERT``, ``RAY_TLS_SERVER_KEY``), and accepts any
+    certificate that the CA in ``RAY_TLS_CA_CERT`` has signed.
 
     Deliberate deviation: host names are not checked. Members move between nodes, and certificates made for Ray often do
     not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). Checking host names would
@@ -159,7 +159,9 @@ def _context(purpose: int) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if purpose == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # No connection is resumed, and a sender of logs takes any data for the end.
+        # No session tickets: no connection is resumed, and the log handler in ``logs`` treats any incoming data as a
+        # sign that its receiver has closed.
+        context.num_tickets = 0
     try:
         context.load_cert_chain(os.environ[_CERT], os.environ[_KEY])
     except OSError as error:  # ssl.SSLError is one

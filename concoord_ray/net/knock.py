@@ -11,12 +11,13 @@ from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.paxos.messages import Member, Role
 
 _MOST_BYTES = 4096
-#: The ends of a handshake with a wrong secret that show a member, which may be of the ensemble.
+#: The handshake here uses a wrong secret, so it always fails. These reasons show that a member has answered, and that
+#: it may belong to the ensemble.
 _SIGNS = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
 
 
 async def answers(address: Address, ensemble: str, timeout_s: float) -> bool:
-    """Return whether a member answers at ``address`` in time, and does not say that it is of another ensemble."""
+    """Return whether a member answers at ``address`` in time, and does not say that it belongs to another ensemble."""
     try:
         return await asyncio.wait_for(_refusal_at(address, ensemble), timeout_s) in _SIGNS
     except (OSError, ssl.SSLError, asyncio.TimeoutError, asyncio.IncompleteReadError):

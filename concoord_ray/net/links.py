@@ -79,7 +79,7 @@ class Backoff:
 #: The bounds of the delay before the next attempt.
 _RECONNECT_MIN_S = 0.02
 _RECONNECT_MAX_S = 1.0
-#: The delay after a final refusal: wrong secret, ensemble or version.
+#: The delay after a refusal that a quick retry cannot fix: wrong secret, ensemble or version.
 _REFUSED_RETRY_S = 10.0
 
 
@@ -126,7 +126,7 @@ class Dialer:
         self._connections: set[Connection] = set()
         self._idle = asyncio.Event()
         self._idle.set()
-        #: The last failure logged, so that a target that stays away is not logged again and again.
+        #: The text of the last failure. A repeat of the same failure is logged only at level DEBUG.
         self._last_failure = ""
 
     def dial(self, address: Address) -> None:
@@ -136,7 +136,7 @@ class Dialer:
     def retarget(self, address: Address, expected: Member | None) -> None:
         """Change the target: drop the present connection and dial ``expected`` at ``address`` at once.
 
-        No effect if that is the target already, so it may be called whenever the members' addresses are updated.
+        This has no effect if the target is unchanged, so it may be called whenever the members' addresses are updated.
         """
         if self._task is not None and (address, expected) == (self.address, self.expected):
             return
@@ -358,7 +358,7 @@ class Links(Handler):
         return {member: address for member, address in found.items() if address is not None}
 
     def refusals(self) -> list[ConcoordError]:
-        """Return the errors of the dialed members that refuse this process, for its secret or its version."""
+        """Return the error from each dialed member that refuses this process, as for a wrong secret or version."""
         return [dialer.refusal for dialer in self._dialers.values() if dialer.refusal is not None]
 
     def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
@@ -375,7 +375,7 @@ class Links(Handler):
         return connections is not None and connections[0].send_now(payload)
 
     def send_position(self, to: Member) -> SendPosition | None:
-        """Return a marker for the current end of the data sent to a member, or None if the member is not connected."""
+        """Return the offset after the last byte queued for a member so far, or None if the member is not connected."""
         connections = self._open.get(to)
         return None if connections is None else connections[0].send_position()
 
@@ -497,8 +497,8 @@ class Listener:
 
     At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
     ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has run for ``_PATIENCE_S``;
-    otherwise the new connection is closed. So thousands of silent connections keep nobody out. Refusals are logged at
-    most once a second, with counts, so that strangers cannot fill the disk.
+    otherwise the new connection is closed. So even thousands of silent connections cannot block real peers. Refusals
+    are logged at most once a second, with counts, so that unauthenticated peers cannot fill the disk.
     """
 
     def __init__(
@@ -571,7 +571,7 @@ class Listener:
         return self.address
 
     async def close(self) -> None:
-        """Stop accepting and close every connection, within ``CLOSE_TIMEOUT_S``. Safe to call again."""
+        """Stop accepting and close every connection, within three times ``CLOSE_TIMEOUT_S``. Safe to call again."""
         if self._pause is not None:
             self._pause.cancel()
         if self._socket is not None:
@@ -617,7 +617,10 @@ class Listener:
                 self._admit(accepted)
 
     def _has_room(self) -> bool:
-        """Return whether another handshake may begin. At the limit, close the oldest after ``_PATIENCE_S``."""
+        """Return whether another handshake may begin.
+
+        At ``_MAX_HANDSHAKES``, make room by closing the oldest handshake, if it has run for at least ``_PATIENCE_S``.
+        """
         if len(self._handshakes) < _MAX_HANDSHAKES:
             return True
         first, since_s = next(iter(self._handshakes.items()))

@@ -20,7 +20,7 @@ _TLS_RECORDS = (b"\x15", b"\x16")
 
 
 def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
-    """Raise ConfigurationError if the server does not go with the TLS settings of this process.
+    """Raise ConfigurationError if the TLS settings of the server and of this process do not match.
 
     Nothing is raised if the server does not answer. With ``is_name_checked``, the server's certificate must name the
     IPv4 address that is dialed, as Ray demands.

@@ -2,9 +2,9 @@
 
 Data that waits to be sent is queued in ``connection``, where urgent frames can overtake it, and not in the kernel.
 
-A process that dies closes its sockets; a node that vanishes does not. Keepalive probes detect that on an idle
-connection, ``TCP_USER_TIMEOUT`` on a connection with unacknowledged bytes. The latter also ends a connection whose peer
-reads nothing for ``PEER_TIMEOUT_S``: back-pressure that lasts longer counts as a dead peer.
+A process that dies closes its sockets; a node that vanishes does not. Keepalive probes detect a vanished node on an
+idle connection, and ``TCP_USER_TIMEOUT`` detects it on a connection with unacknowledged bytes. That option also ends a
+connection whose peer reads nothing for ``PEER_TIMEOUT_S``: back-pressure that lasts longer counts as a dead peer.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def tune(transport: asyncio.BaseTransport) -> None:
 def notice_death(sock: socket.socket, timeout_s: float) -> None:
     """Let the kernel end a TCP connection whose peer acknowledges nothing for ``timeout_s``."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    # The idle time and the probes together take the timeout. The kernel counts in whole seconds, at least one.
+    # The idle time and the probes add up to ``timeout_s``. The kernel counts in whole seconds, at least one.
     interval_s = max(1, round(timeout_s / (_KEEPALIVE_PROBES + 1)))
     options = {
         "TCP_KEEPIDLE": interval_s,

@@ -40,7 +40,8 @@ def _subclass(plain: type) -> type:
 
 #: The plain classes, by their public names.
 PLAIN = _find_shipped()
-#: The subclass of each plain class. The subclasses are made in this module because executors need them too.
+#: For each plain class, the subclass that ``api.shipped`` decorates with ``@replicated``. The subclasses are made here,
+#: and not in ``api``, because executors need them too.
 SUBCLASSES = {plain: _subclass(plain) for plain in dict.fromkeys(PLAIN.values())}
 
 __all__ = sorted(PLAIN)  # noqa: PLE0605

@@ -51,7 +51,10 @@ def queue_timeout_s(block: bool, timeout: float | None) -> float | None:
 
 
 def duration_s(seconds: float, name: str) -> float:
-    """Return the argument ``name``, a time from now, as a float. Raises TypeError or ValueError if it is none."""
+    """Check a duration, and return it as a float. ``name`` is the parameter's name, for error messages.
+
+    Raises TypeError if ``seconds`` is not a number, and ValueError if it is not between 0 and ``LONGEST_DELAY_S``.
+    """
     if isinstance(seconds, bool) or not issubclass(type(seconds), numbers.Real):
         raise TypeError(f"{name}={seconds!r}: give a number of seconds")
     if not 0 <= seconds <= LONGEST_DELAY_S:
@@ -60,7 +63,7 @@ def duration_s(seconds: float, name: str) -> float:
 
 
 def time_limit_s(seconds: float | None, name: str) -> float | None:
-    """Return the argument ``name``, which limits how long a grant lasts. It is positive, or None for no limit."""
+    """Check and return a grant's time limit, like ``duration_s``. Here 0 is refused, and None means no limit."""
     if seconds == 0:
         raise ValueError(f"{name}={seconds!r}: give a positive number of seconds, or None for no limit")
     return None if seconds is None else duration_s(seconds, name)

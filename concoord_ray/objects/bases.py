@@ -30,7 +30,7 @@ class NoSuchMethod:
 
 
 class Shipped(Typed):
-    """Base of all shipped objects. It only tells type checkers about their handles."""
+    """Base of all shipped objects. It adds no behaviour, and only describes their handles to type checkers."""
 
     if TYPE_CHECKING:
 
@@ -43,9 +43,10 @@ class Shipped(Typed):
 
 
 class ShippedContainer(Shipped):
-    """Base of the generic objects, whose constructor arguments are not type-checked.
+    """Base of the shipped objects that have type parameters, such as ``Queue[T]``.
 
-    With the signatures of ``Typed``, mypy would not infer the type ``Queue[Any]`` for ``Queue.remote()``.
+    Their constructor arguments are not type-checked, because this class replaces the precise signatures of ``Typed``.
+    With those signatures, mypy would not infer the type ``Queue[Any]`` for ``Queue.remote()``.
     """
 
     if TYPE_CHECKING:

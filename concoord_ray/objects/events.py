@@ -171,8 +171,8 @@ class Barrier(ShippedPrimitive):
 
         Raises ``threading.BrokenBarrierError`` if the barrier is broken, or is broken or reset meanwhile. A wait that
         times out breaks the barrier for all callers. A wait that is cancelled, or whose process ends, leaves the
-        barrier intact, with one waiter fewer. If all parties had already called, the other calls have returned, and no
-        caller gets the number of the cancelled wait.
+        barrier intact, with one waiter fewer. If the cancellation comes after all parties have called, the other calls
+        still return their numbers, and no caller gets the number of the cancelled wait.
         """
         timeout_s = wait_timeout_s(self._timeout if timeout is None else timeout)
         if self._broken:
@@ -201,7 +201,7 @@ class Barrier(ShippedPrimitive):
 
     @attribute
     def parties(self) -> int:
-        """Return how many callers the barrier is for."""
+        """Return how many callers must call ``wait`` before the barrier opens."""
         return self._parties
 
     @attribute

@@ -1,11 +1,11 @@
-"""The ``ttl`` of locks and permits: the alarms that end grants, and the memory of the grants that have expired.
+"""The ``ttl`` of locks and permits: the alarms that end grants, and the records of the grants that have expired.
 
-Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the grant of
-its successor. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
+Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
+holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 
-A release without a token does not say which grant it is for. It is taken to be for the newest grant of its owner, as in
-nested ``with`` blocks; if the owner has none, for the newest of its process or Ray task. It is *late* if that grant has
-expired.
+A release without a token does not say which grant it is for. The release is matched to the releasing owner's newest
+grant, as in nested ``with`` blocks. If that owner has no grant, the release is matched to the newest grant of the
+owner's process or Ray task. A release is *late* if the matched grant has expired.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 
-#: This many expired grants of one process or Ray task are remembered. One that never releases would collect them.
+#: The maximum number of expired grants that are remembered for one scope; beyond it the oldest is forgotten. Without a
+#: limit, the records of a holder that never calls ``release`` would pile up.
 _MOST_EXPIRED = 10_000
 
 LATE_RELEASE = (
@@ -50,9 +51,10 @@ class Expiring(Protocol):
 
 @stored("Expiries")
 class Expiries(Primitive):
-    """The time limits of one lock or semaphore, which creates this object when a grant first has a ``ttl``.
+    """The ``ttl`` alarms and the expired grants of one lock or semaphore.
 
-    It is a primitive of its own, so that it gets the alarms, and learns when the holder of an expired grant ends.
+    The lock or semaphore creates this object at its first grant with a ``ttl``. The class is a ``Primitive`` so that it
+    gets its own hooks: ``_rings`` when a ``ttl`` is over, and ``_release_scope`` when an expired grant's holder ends.
     """
 
     def __init__(self, granter: Expiring) -> None:
@@ -76,7 +78,7 @@ class Expiries(Primitive):
             alarm.deadline_ns = None
 
     def first_due(self, numbers: Iterable[int]) -> int | None:
-        """Return the one of these grants that expires first, or None if none has a ``ttl``."""
+        """Return the number of the grant among ``numbers`` that expires first, or None if none has a ``ttl``."""
         alarms = self._alarms
         timed = (each for each in numbers if each in alarms) if alarms else ()
         return min(timed, key=lambda each: alarms[each].deadline_ns or 0, default=None)
@@ -86,9 +88,10 @@ class Expiries(Primitive):
         return any(number in claims for claims in self._expired.values())
 
     def late(self, owner: Owner, live: Iterable[Claim], amount: int = 1) -> list[Claim]:
-        """Return the parts of expired grants that a release of ``amount`` by this owner is for.
+        """Match a release of ``amount`` by ``owner`` to grants, and return the matched grants that have expired.
 
-        ``live`` are grants that have not expired. They must include all those of the owner's scope.
+        The ``amount`` of each returned claim is the part of the release that was matched to it. Nothing is changed.
+        ``live`` are grants that have not expired, and must include all such grants of the owner's scope.
         """
         expired = self._expired.get(owner.scope)
         if expired is None:
@@ -104,11 +107,14 @@ class Expiries(Primitive):
         return late
 
     def take_late(self, owner: Owner, live: Iterable[Claim], amount: int = 1) -> int:
-        """Forget the parts of expired grants that a release is for, and return their amount."""
+        """Forget the claims that ``late`` returns for these arguments, and return their total amount."""
         return sum(self.forget(claim.number, claim.amount) for claim in self.late(owner, live, amount))
 
     def forget(self, number: int, amount: int | None = None) -> int:
-        """Forget an expired grant, or this amount of it. Return the amount forgotten: 0 for any other grant."""
+        """Forget the expired grant ``number``: all of it by default, or only ``amount`` of it.
+
+        Return the amount forgotten, which is 0 if no expired grant with this number is remembered.
+        """
         claims = next((each for each in self._expired.values() if number in each), None)
         if claims is None:
             return 0

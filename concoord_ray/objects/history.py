@@ -4,9 +4,9 @@ Invariants: Versions count up from 1 without gaps. Applying all changes from ver
 contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest write are
 never dropped.
 
-One slot can have thousands of writes, and no reader can ask in between. So beyond its last ``max_writes`` writes, the
-history keeps those that an *active* reader has yet to get: one that waits, or has asked within ``_ACTIVE_NS``. Only the
-limit in bytes holds for every reader.
+One slot can have thousands of writes, and no reader can ask in between. So besides its last ``max_writes`` writes, the
+history keeps older writes that an *active* reader has not received yet. A reader is active if it waits for changes, or
+has asked for them within ``_ACTIVE_NS``. Above ``_MAX_BYTES``, writes are dropped even if an active reader needs them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _ACTIVE_NS = 30 * 10**9
 @stored("WriteRecord")
 @dataclass
 class _WriteRecord:
-    """The changes that one call, or one expiry, has made."""
+    """The size of one write, and its number of changes. A write is one call, or one timer that drops expired items."""
 
     #: The call's session and seq, and its ensemble time.
     call: tuple[int, int, int]
@@ -54,7 +54,7 @@ class _WriteRecord:
 
 @stored("ReaderPlace")
 class _ReaderPlace(NamedTuple):
-    """The version after which an active reader may still need the changes."""
+    """The progress of a reader: it may still need the changes after ``version``, and is active until ``until_ns``."""
 
     version: int
     until_ns: int
@@ -95,7 +95,7 @@ class History(Primitive):
     def trim(self) -> None:
         """Drop the oldest writes until the history is within ``max_writes`` and ``_MAX_BYTES``.
 
-        The latest write is always kept. Writes that an active reader needs are dropped only for their size.
+        The latest write is always kept. A write that an active reader needs is dropped only to meet ``_MAX_BYTES``.
         """
         while len(self._writes) > 1 and (
             self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
@@ -107,7 +107,7 @@ class History(Primitive):
                 del self._changes[self.version - len(self._changes) + 1]
 
     def keep_for(self, reader: str | None, version: int) -> None:
-        """Make a reader active, and keep the changes after this version for it. The default reader is the caller."""
+        """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the calling owner."""
         reader = _name_of(reader)
         current().effects.changing()
         self._forget_idle_readers()
@@ -196,7 +196,8 @@ class Watchable(ShippedContainer, Generic[K, V]):
         """Wait for changes after the version ``after``, and return up to ``limit`` of them.
 
         Return an empty list if there is no change within ``timeout`` seconds. For the next 30 seconds, the object keeps
-        the changes after ``after`` for this ``reader``, which is any unique name. The default is the calling thread.
+        the changes after the version ``after``, so that this reader can ask for them. ``reader`` is any name that is
+        unique to the reader; by default the calling thread is the reader.
         """
         after, timeout_s = whole_number(after, "after"), wait_timeout_s(timeout)
         if whole_number(limit, "limit") < 1:
@@ -207,7 +208,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
     def version(self, *, reader: str | None = None) -> int:
         """Return the version of the latest change, for ``watch(after=...)``.
 
-        If a ``reader`` is named, the object keeps the later changes for it, as in ``changes``.
+        If ``reader`` is given, the object keeps the changes after this version for that reader, as in ``changes``.
         """
         history = self._watched()
         if reader is not None:
@@ -218,7 +219,8 @@ class Watchable(ShippedContainer, Generic[K, V]):
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
         """Keep the changes of the last ``writes`` calls, for watchers that pause or resume later.
 
-        More are kept for a watcher that keeps reading. Fewer are kept if the changes exceed 32 MB together.
+        Older changes also stay while a watcher that is still reading needs them. Fewer changes stay if together they
+        exceed 32 MB.
         """
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")

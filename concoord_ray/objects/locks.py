@@ -73,7 +73,7 @@ from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 
 @stored("LockRequest")
 class _LockRequest(NamedTuple):
-    """The details of a call that asks for a lock."""
+    """The options with which a call asks for a lock. While the call is parked, they are its ``Waiter.note``."""
 
     #: Whether the result is the grant's token instead of True.
     fenced: bool = False
@@ -123,13 +123,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._holder: Owner | None = None
         self._depth = 0
         self._token = 0
-        #: The token of the holder's ``acquire``, if it has released and regained the lock in ``Condition.wait`` since.
+        #: The token that the holder got from ``acquire``, if a ``Condition.wait`` has since released the lock and
+        #: regained it with a new ``_token``. Otherwise None.
         self._known_token: int | None = None
         self._since_ns = 0
         self._linger_s = 0.0
         self._ttl_s: float | None = None
         self._expiries: Expiries | None = None
-        #: Set while the holder has ended and the lock lingers.
+        #: The alarm for the end of the ``linger`` time, which begins when the holder ends. None outside of that time.
         self._lingering: Alarm | None = None
         #: Calls of ``acquire``, and condition waits that need their lock again, each with its ``_LockRequest``.
         self._queue = WaitQueue()
@@ -195,8 +196,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def release(self, token: int | None = None) -> None:
         """Release the lock.
 
-        Raises RuntimeError if it is not locked, if ``token`` is not the current one, or if the caller's ``ttl`` is
-        over.
+        Raises RuntimeError if the lock is not held, if ``token`` is not the token of the current grant, or if the
+        ``ttl`` of the caller's grant is over.
         """
         self._leave(token)
         self._admit()
@@ -215,7 +216,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
         task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
         normally. Raises RuntimeError if there is no such grant. If the grant's ``ttl`` has run out already, return True
-        at once. The lock forgets such a grant when the former holder calls ``release`` or ends.
+        at once, but only until the former holder calls ``release`` or ends: then the lock forgets the expired grant.
         """
         if (expiries := self._expiries) is not None and (
             expiries.late(current().owner, self._claims()) if token is None else expiries.has_expired(token)
@@ -314,7 +315,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return next((each for each in self._queue if _is_free(each.note.locks) and waits(each)), None)
 
     def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
-        """Grant this lock to a call, or all locks of its request, and return the call's result.
+        """Grant this lock to a call, and return the call's result. If ``request.locks`` is set, grant all of those.
 
         If the call is cancelled later, ``primitive._give_back`` undoes the grant.
         """
@@ -431,7 +432,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._free(taken=True)
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """Free the lock when its ``ttl`` is over. A holder that has ended will not try to release it."""
+        """Free the lock when its ``ttl`` is over, and return how many late releases its holder may still send.
+
+        The result is 0 during the ``linger`` time, because the holder has ended.
+        """
         unreleased = self._depth if self._lingering is None else 0
         self._free(taken=True)
         return unreleased
@@ -468,7 +472,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._admit_others_of(waiter)
 
     def _may_take_over(self, owner: Owner, request: _LockRequest) -> bool:
-        """Return whether a caller has the holder's name, and may take over a lingering lock."""
+        """Return whether a call may take over a lingering lock: it has the holder's name, and is no multi-lock call."""
         assert self._holder is not None
         return owner.label is not None and owner.label == self._holder.label and not request.locks
 
@@ -702,7 +706,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @gives_back
     def release(self) -> None:
         """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
-        self._check_owned(current(), "release")  # Else the block around a cancelled wait could free another's Lock.
+        # Without this check, the end of a ``with`` block around a cancelled wait could release another holder's Lock.
+        self._check_owned(current(), "release")
         self._lock.release()
 
     @method
@@ -721,7 +726,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         """
         call = current()
         self._check_owned(call, "wait on")
-        call.name_caller(cast("Owner", self._lock._holder).label)  # Keep the name that it gave to ``acquire``.
+        call.name_caller(cast("Owner", self._lock._holder).label)  # Reuse the ``name`` given to ``acquire``.
         timeout_s = wait_timeout_s(timeout)
         if timeout_s == 0:
             timeout_s = 1e-9  # Others may take the lock first, as in ``threading``.
@@ -805,7 +810,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
 @stored("RWMode")
 class _RWMode(Enum):
-    """The ways to hold the lock."""
+    """Whether an owner holds an ``RWLock`` for reading or for writing."""
 
     READ = "read"
     WRITE = "write"
@@ -831,7 +836,8 @@ class _RWGrant(NamedTuple):
 class RWLock(ShippedPrimitive):
     """A read-write lock, granted strictly in order of arrival. Each thread or asyncio task holds it separately.
 
-    It is not re-entrant: acquiring it again, to read or to write, while holding it or waiting for it is a RuntimeError.
+    The lock is not re-entrant. A caller that holds the lock, or waits for it, gets a RuntimeError if it tries to
+    acquire the lock again in either mode.
     """
 
     def __init__(self) -> None:

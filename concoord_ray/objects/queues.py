@@ -49,7 +49,7 @@ _value = attrgetter("value")
 
 @stored("QueueItem")
 class _QueueItem:
-    """One item of a queue. This record also exists while the item is taken and may still come back."""
+    """One item of a queue. The record outlives a ``get`` for as long as cancelling that call could return the item."""
 
     __slots__ = ("is_queued", "is_withdrawn", "number", "value")
 
@@ -63,14 +63,14 @@ class _QueueItem:
 
 @stored("PutItems")
 class _PutItems(NamedTuple):
-    """The items of a ``put``, to be removed if it is cancelled."""
+    """The items that a ``put`` added. They are removed from the queue if the call is cancelled."""
 
     items: tuple[_QueueItem, ...]
 
 
 @stored("TakenItems")
 class _TakenItems(NamedTuple):
-    """The items of a ``get``, to be returned if it is cancelled."""
+    """The items that a ``get`` took. They go back into the queue if the call is cancelled."""
 
     items: tuple[_QueueItem, ...]
 
@@ -79,13 +79,14 @@ class _TakenItems(NamedTuple):
 class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
-    Each item is taken exactly once, however often the call is retried, and is then gone, even if its consumer dies. For
-    items that must come back then, use ``WorkQueue``. ``inspect`` shows who waits for items, for room, or in ``join``.
+    Each item is taken exactly once, however often the call is retried, and is then gone, even if its consumer dies. If
+    a dead consumer's items must return to the queue, use ``WorkQueue``. ``inspect`` shows who waits for items, for
+    room, or in ``join``.
 
     Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
     a key.
 
-    As with ``queue.Queue``, there is no ``len``, and an empty queue is true: use ``qsize`` and ``empty``.
+    As with ``queue.Queue``, there is no ``len``, and ``bool(queue)`` is always True: use ``qsize`` and ``empty``.
     """
 
     def __init__(self, maxsize: int = 0) -> None:
@@ -98,7 +99,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._is_shut_down = False
         #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
         self._is_drained = False
-        #: Waiting gets. The note of each is the ``n`` of ``get_many``, or None for ``get``.
+        #: Waiting gets. Each ``Waiter.note`` is the ``n`` of ``get_many``, or None for ``get``.
         self._getters = WaitQueue()
         #: Waiting puts, each with its items.
         self._putters = WaitQueue()
@@ -178,7 +179,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def join(self) -> None:
         """Wait until ``task_done`` was called for every item that was put.
 
-        Items taken by a process that died are never done. Limit the waiting with ``join.options(timeout=...)``.
+        If a consumer dies before it calls ``task_done``, its item stays unfinished, so this can wait forever. Limit the
+        waiting with ``join.options(timeout=...)``.
         """
         return cast("None", self._joiners.park(self)) if self._unfinished > 0 else None
 
@@ -325,7 +327,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _admit(self, putter: Waiter) -> None:
         try:
             self._put(putter, putter.note)
-        except BaseException as error:  # A comparison of the putter's item, as in ``_put``.
+        except BaseException as error:  # Comparing the putter's items may raise; see ``_put``.
             if is_out_of_memory(error):
                 raise
             self._putters.wake(putter, Raised(error))
@@ -358,7 +360,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._items.remove(item)
 
     def _old_index(self, item: _QueueItem) -> int:
-        """Return the index for an item that has been in the queue before; 0 if comparing users' items fails now."""
+        """Return where an item that was added earlier belongs in ``_items``, or 0 if comparing the items raises."""
         try:
             return self._index(item)
         except BaseException as error:  # Not the fault of the present caller.

@@ -2,8 +2,8 @@
 
 Invariants:
 
-- In any ``t`` seconds of ensemble time with one rate, at most ``burst + rate * t`` permits are granted. Ensemble time
-  runs no faster than the leaders' clocks. A change of the rate adds no permits.
+- While the rate is unchanged, at most ``burst + rate * t`` permits are granted in any ``t`` seconds of ensemble time.
+  Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
 - An alarm is set exactly while calls wait and the rate is not 0. It rings when the bucket has enough permits for the
   first waiting call.
 """
@@ -47,7 +47,7 @@ class RateLimiter(ShippedPrimitive):
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second")
         self._rate = float(rate)
         self._burst = _checked_burst(burst)
-        #: The number of permits that were left after the last grant or change of the rate, and the time of that.
+        #: The number of permits in the bucket at the time ``_left_ns``, that of the last grant or change of the rate.
         self._left = float(burst)
         self._left_ns = 0
         #: Waiting calls, each with the number of permits that it wants.

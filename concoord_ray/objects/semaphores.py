@@ -143,9 +143,11 @@ class Holdings:
     def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
         """Undo a grant, as if it had never been made, and return two amounts.
 
-        The first amount is the part of the grant that was still held, or that calls had released. It excludes any part
-        that came back because the holder or its ``ttl`` ended. Those releases are now matched to other grants, and the
-        second amount is the part of them that found no match.
+        The first amount is the part of the grant that was still held, plus the part that calls had released. It
+        excludes any part that came back because the holder or its ``ttl`` ended.
+
+        The releases that had been matched to this grant are matched again, to other grants. The second amount is the
+        part of these releases that finds no match.
         """
         if self.expiries is not None:
             self.expiries.forget(hold.number)
@@ -159,7 +161,7 @@ class Holdings:
         return back, new
 
     def end(self, scope: Scope) -> int:
-        """Take back all that a scope holds, and return the amount."""
+        """Take back all outstanding grants of a scope, and return their number of permits."""
         before = self.total
         for hold in list(self._by_key.get((scope,), {}).values()):
             self._reduce(hold, hold.left)
@@ -214,9 +216,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
     ``session_ttl_s``.
 
-    As in ``threading``, any process may release. A process that holds no permit releases the permit that has been
-    held longest, which then does not come back again when its holder ends. If no permit is held at all, the release
-    adds one. With ``holders_only=True`` a process or Ray task can release only what it holds.
+    As in ``threading``, any process may release. If the releasing process holds no permit, the release frees the permit
+    that has been held longest. That permit is not returned a second time when its holder ends. If no permit is held at
+    all, the release adds one. With ``holders_only=True`` a process or Ray task can release only what it holds.
 
     In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
     """
@@ -228,7 +230,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._bound: int | None = None
         #: Calls of ``acquire``, each with its ``_PermitRequest``.
         self._queue = WaitQueue()
-        #: Calls of ``lost``, each with the key of the grants that it watches.
+        #: Calls of ``lost``, each with the ``_Key`` that selects the grants that it watches.
         self._watchers = WaitQueue()
         self._holdings = Holdings(self, by_anyone=not holders_only)
 
@@ -302,9 +304,11 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def lost(self) -> bool:
         """Wait until the caller loses a permit (True), or has released all its permits (False).
 
-        This watches the permits of the calling thread or task; if that has none, those of its process or Ray task. A
-        permit is lost by its ``ttl``, or by the end of its holder's session or Ray task. The result is also True if
-        this process cannot renew its lease, and at once if a ``ttl`` is over and the caller has not released since.
+        This watches the permits of the calling thread or task. If that thread or task holds none, this watches the
+        permits of its process or Ray task. A permit is lost when its ``ttl`` is over, or when its holder's session or
+        Ray task ends. The result is also True if this process cannot renew its lease.
+
+        Return True at once if a permit's ``ttl`` is already over and the caller has not called ``release`` since.
         Raises RuntimeError if the caller holds no permit.
         """
         owner, holdings = current().owner, self._holdings

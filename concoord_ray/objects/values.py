@@ -116,7 +116,7 @@ class AtomicReference(Watchable[None, V]):
     def apply(self, function: Callable[[V], Any]) -> Any:
         """Return ``function(value)``. The function must be deterministic.
 
-        The value stays the same, unless the function changes it in place; watchers are not told of that.
+        The value stays the same, unless the function changes it in place. Watchers do not see such a change.
         """
         return self._apply(function)
 
@@ -192,8 +192,8 @@ class Map(Watchable[K, V]):
 
     The constructor's ``ttl`` applies only to ``items``: it is not a default for later writes.
 
-    A timer frees expired items and tells watchers about them. It does so within 0.05 s of the expiry, plus a second for
-    each 50,000 items that have a ``ttl``.
+    A timer removes expired items, and watchers see each removal as a deletion. This happens within 0.05 s of the
+    expiry, plus a second for each 50,000 items that have a ``ttl``.
     """
 
     #: The timer of the next search for expired items, and the value of ``now()`` at which it is due.
@@ -380,7 +380,7 @@ class Map(Watchable[K, V]):
     def _time(self) -> float:
         """Return ``now()``, or 0 if no item can expire.
 
-        This keeps reads fast: ``now()`` makes them wait for the log.
+        Avoiding ``now()`` keeps reads fast, because a read that calls it has to wait for the log.
         """
         return now() if self._expiry else 0.0
 
@@ -422,7 +422,7 @@ class Map(Watchable[K, V]):
     def _sweep_after(self, seconds: float) -> None:
         """Set the timer that searches for expired items, unless it is already set for an earlier time."""
         seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
-        if self._sweep_at < now():  # The clock is ahead of the timer, as after a restart.
+        if self._sweep_at < now():  # The timer is overdue by ``now()``, as after a restart.
             seconds = 0.0
         elif self._sweep_at <= now() + seconds:
             return

@@ -1,4 +1,4 @@
-"""The work queue: an item stays in it until a consumer acknowledges it. The words are those of Amazon's SQS.
+"""The work queue: an item stays in it until a consumer acknowledges it. Its terms come from Amazon SQS.
 
 Invariants:
 
@@ -35,7 +35,8 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 T = TypeVar("T", default=Any)
 
-#: Processes that are lost together, as with their node, are found to have ended one by one, within about this time.
+#: When several processes die at once, as when their node fails, the ensemble notices their deaths one by one. It
+#: notices all of them within about this time.
 _ENDING_TOGETHER_S = 1.0
 
 
@@ -49,7 +50,7 @@ class _WorkItem:
         self.id = item_id
         self.value = value
         self.attempts = 0
-        #: The receiver, while the item is in flight.
+        #: While the item is in flight: its receiver, with the time and the token of the delivery. Otherwise None.
         self.held: Held | None = None
         #: The end of the item's delay, or of its visibility timeout.
         self.alarm: Alarm | None = None
@@ -63,7 +64,7 @@ class _WorkItem:
 
 @stored("PutWork")
 class _PutWork(NamedTuple):
-    """The ids of the items of a ``put``, to be removed if it is cancelled."""
+    """The first and last id of the items that a ``put`` added. The items are removed if the call is cancelled."""
 
     first: int
     last: int
@@ -71,7 +72,7 @@ class _PutWork(NamedTuple):
 
 @stored("ReceivedWork")
 class _ReceivedWork(NamedTuple):
-    """The deliveries of a ``receive``, to be taken back if it is cancelled."""
+    """The receipts of the deliveries that a ``receive`` got. The deliveries are undone if the call is cancelled."""
 
     receipts: tuple[str, ...]
 
@@ -103,7 +104,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._ready: OrderedDict[int, _WorkItem] = OrderedDict()
         self._delayed: dict[int, _WorkItem] = {}
         self._dead: dict[int, DeadLetter[T]] = {}
-        #: The delivered items by receipt, the oldest first; and the same items by the scope of their receiver and id.
+        #: ``_in_flight`` has the delivered items by receipt, the oldest first. ``_by_scope`` has the same items by
+        #: their receiver's scope, and then by item id.
         self._in_flight: dict[str, _WorkItem] = {}
         self._by_scope: dict[Scope, dict[int, _WorkItem]] = {}
         #: The items that each alarm is for, by id. The items of one call share an alarm.
@@ -111,7 +113,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._is_shut_down = False
         #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
         self._is_drained = False
-        #: Waiting receives. The note of each is the ``n`` of ``receive_many``, or None for ``receive``.
+        #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``.
         self._receivers = WaitQueue()
         #: Waiting puts, each with its items and their delay.
         self._putters = WaitQueue()
@@ -166,8 +168,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``receive`` when all work is finished.
 
         This applies to waiting calls too. ``receive`` still waits while any item is delayed or in flight, since that
-        item may yet be delivered. With ``immediate=True`` it raises at once: the ready and delayed items are dropped,
-        and so is each item that comes back later. Dead letters stay.
+        item may yet be delivered. With ``immediate=True``, ``receive`` raises at once: the ready and delayed items are
+        dropped, and so is each item that comes back later. Dead letters stay.
         """
         current().effects.changing()
         self._is_shut_down = True
@@ -204,8 +206,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def processing(self, timeout: float | None = None) -> Block[Delivery[T]]:
         """Use as ``with queue.processing() as delivery:``, or with ``async with``, to receive an item and finish it.
 
-        The end of the block calls ``ack``. If the block raises, it calls ``nack``, and the exception goes on. Neither
-        has an effect if the delivery is over by then. Entering the block raises the errors of ``receive``.
+        If the block ends normally, ``ack`` is called. If the block raises, ``nack`` is called, and the exception
+        propagates. Neither call has an effect if the delivery is over by then. Entering the block raises the errors of
+        ``receive``.
         """
         raise OnlyByHandle
 
@@ -239,10 +242,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     def extend(self, delivery: Delivery[T] | str, seconds: float) -> bool:
-        """Let a delivery's visibility timeout end ``seconds`` from now, whatever it was. Any process may call this.
+        """Set a delivery's visibility timeout to end ``seconds`` from now, even if that shortens it.
 
-        The item still comes back earlier if its receiver ends. Return False, and change nothing, if the delivery is
-        over. A retry is safe.
+        Any process may call this. The item still comes back earlier if its receiver ends. Return False, and change
+        nothing, if the delivery is over. A retry is safe.
         """
         item, seconds = self._find(delivery), duration_s(seconds, "seconds")
         if item is not None:
@@ -265,8 +268,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def redrive(self, letters: Iterable[DeadLetter[T] | int] | None = None) -> int:
         """Put dead letters back at the end of the queue, and return how many. Their attempts count from 1 again.
 
-        ``letters`` are dead letters or their ids; the default is all. Those that are no dead letters any more are
-        skipped. This works after ``shutdown`` too, but raises ShutDown after ``shutdown(immediate=True)``.
+        ``letters`` are dead letters or their ids; the default is all. Letters that were already redriven or discarded
+        are skipped. This works after ``shutdown`` too, but raises ShutDown after ``shutdown(immediate=True)``.
         """
         if self._is_drained:
             raise ShutDown
@@ -316,7 +319,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        """Raise Empty or Full in the caller, and serve the puts behind the waiter, which may need less room."""
+        """Make a timed-out receive raise Empty, and a timed-out put raise Full.
+
+        If the waiter was a put, smaller puts that were queued behind it may fit now, so the waiting calls are served.
+        """
         self._serve()
         return Raised(Empty() if waiter.queue is self._receivers else Full())
 
@@ -336,8 +342,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _release_scope(self, scope: Scope) -> None:
         """Take the scope's deliveries back.
 
-        The waiting receivers may be dead too, and each would use up an attempt. So an item that has failed before is
-        delayed until their end is known.
+        The processes that wait in ``receive`` may have died too, and a delivery to each would use up an attempt. So if
+        receivers wait, an item that has failed before is delayed by ``_ENDING_TOGETHER_S``, for their deaths to be
+        noticed.
         """
         for item in list(self._by_scope.get(scope, {}).values()):
             delay_s = _ENDING_TOGETHER_S if item.attempts > 1 and self._receivers else 0
@@ -395,7 +402,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._set_alarm(items, delay_s)
 
     def _take_dead(self, letters: Iterable[DeadLetter[T] | int] | None) -> list[DeadLetter[T]]:
-        """Remove these dead letters, or all, and return those that were there."""
+        """Remove and return the dead letters in ``letters``, or all if it is None. Unknown ids are skipped."""
         given = self._dead if letters is None else letters
         ids = [each.id if isinstance(each, DeadLetter) else whole_number(each, "a dead letter's id") for each in given]
         current().effects.changing()

@@ -35,9 +35,9 @@ Elections:
 - P10. A candidate raises its ballot only after a majority of acceptors has answered it, so that a replica that is cut
   off does not depose a working leader.
 - P11. A leader that has not heard from a majority of acceptors for an election timeout steps down. Heartbeats between
-  replicas do not show whether it reaches the acceptors.
-- P12. Heartbeats and elections do not wait for user code that may be slow: it runs in another process. If a slow
-  method looked like a dead leader, each successor would execute it and be deposed too.
+  replicas do not show whether the leader can reach the acceptors.
+- P12. Heartbeats and elections never wait for user code, which runs in another process. If a slow method made the
+  leader look dead, each new leader would execute the same method and be deposed too.
 
 Truncation:
 

@@ -65,7 +65,7 @@ class _EpochState:
 
 
 class Acceptor:
-    """One acceptor, stepped by ``receive``. Its role persists and sends what it appends to ``outputs``."""
+    """One acceptor, stepped by ``receive``. The role persists and sends what is appended to ``outputs``."""
 
     def __init__(self, me: Member, *, page_bytes: int) -> None:
         self.me = me
@@ -147,7 +147,8 @@ class Acceptor:
         if state is None:  # The epoch is dropped or not joined yet. The leader repeats its p1a, which lets us join.
             self._refuse_if_dropped(source, epoch)
             return
-        # Every replica has applied a truncated slot. A repeated p2a is written once, and answered each time.
+        # A p2a for a truncated slot is not stored, since every replica has applied that slot. A repeated p2a is stored
+        # once, and answered each time.
         if ballot >= state.promised and slot >= self.truncated_below:
             held = state.accepted.get(slot)
             if held is None or held.ballot != ballot:

@@ -8,8 +8,8 @@ ballots tell apart two replicas that both believe that they lead.
   the next index.
 - A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
   the leader. Otherwise two replicas with a broken link between them would depose each other forever.
-- A replica that has just started, and finds that somebody has led before, waits for an election timeout first: its
-  start must not depose a working leader, least of all with an empty log.
+- A replica that has just started, and finds that there has been a leader before, first waits for an election timeout.
+  Otherwise it could depose a working leader, possibly while its own log is still empty.
 - If clients keep reporting that they cannot reach the leader, a follower takes over, even though it hears that leader
   itself. Followers forward no calls, so these clients would otherwise get no service.
 - Phase 1 may take long if the acceptors have many values to report. So a scout starts to send heartbeats as soon as a
@@ -142,7 +142,7 @@ class Standing(Enum):
 
 
 class _Probe(NamedTuple):
-    """A client's report that it hears no leader: its time, and the leader's ballot and the end of the log then."""
+    """When a client reported that it hears no leader, with the leader's ballot and the log's end at that time."""
 
     at_s: float
     ballot: Ballot
@@ -221,8 +221,9 @@ class LeaderElection:
     def probed(self, next_slot: int, applied_slot: int, now_s: float) -> bool:
         """Record a probe, a client's report that it hears no leader. Return whether this replica should try to lead.
 
-        One probe is not enough, since the leader may be new. This replica must also have executed the slots that it
-        knew at the first probe. Otherwise it would be a worse leader for all other clients.
+        Probes must keep coming for half an election timeout, since the client may not have found a new leader yet. This
+        replica must also have executed all slots that were in its log at the first probe. Otherwise it lags, and would
+        serve all other clients worse than the present leader does.
         """
         if self.standing is not Standing.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
             return False

@@ -137,7 +137,7 @@ class Leader:
             self._ask(acceptor, from_slot)
 
     def retire(self) -> None:
-        """Stop leading or scouting. The next leader's phase 1 finds what was proposed and not decided."""
+        """Stop leading or scouting. Undecided proposals are left to the next leader's phase 1."""
         self.is_leading = self.is_held = False
         self.stop_slot = None
         self._scout = None
@@ -186,7 +186,7 @@ class Leader:
         if len(commander.accepted_by) < self.quorum:
             return None
         del self._commanders[message.slot]
-        if not commander.spared:  # All were asked, so these were the quickest.
+        if not commander.spared:  # All acceptors were asked, so those that have answered are the quickest.
             self.thrift = Thrift.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
 

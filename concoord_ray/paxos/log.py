@@ -5,7 +5,8 @@ Invariants:
 - a slot has one executed value. If a different value is learned for the slot, the replica stops (``Diverged``) before
   it executes anything wrong;
 - slots are passed to the executor in order, without gaps, each once;
-- ``Truncation.below`` only grows. It states a fact about the past, so it stays true when any replica repeats it later.
+- ``Truncation.below`` only grows. Once Rule P13 has allowed a slot to be dropped, that is never revoked. So any
+  replica may pass the value on at any later time.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Learner:
         return None if beyond is None else beyond.value
 
     def grown_since(self, slot: int) -> tuple[int, int]:
-        """Return the number and total size of the kept values from this slot on."""
+        """Return the number and total size in bytes of the values in the log from ``slot`` on."""
         values = self._log[max(0, slot - self.first_slot) :]
         return len(values), sum(map(len, values))
 
@@ -221,9 +222,9 @@ _TRUNCATE_LOG_BYTES = 4 << 20
 class Truncation:
     """Tracks the progress of the other replicas, and decides which slots may be dropped from the log (Rule P13).
 
-    Silence is counted in unanswered heartbeats, not in time: a leader that has just begun, or was paused, has asked
-    nobody yet. A replica whose address is not known from the registries gets no heartbeats but may be alive, so it is
-    allowed ten times as much silence.
+    A replica's silence is counted in unanswered heartbeats, not in seconds, because a leader that is new or was paused
+    has sent nothing to answer. A replica whose address is not known from the registries gets no heartbeats but may be
+    alive, so it is allowed ten times as much silence.
     """
 
     def __init__(self, index: int, config: Config) -> None:
@@ -233,7 +234,8 @@ class Truncation:
         self.applied_slot = 0
         #: This replica has the effects of every slot below this one on disk.
         self.durable_slot = 0
-        #: The slot that the executor cannot pass. After a rollback it may be below ``applied_slot``.
+        #: The slot at which the executor waits because of a fault, or ``NEVER``. After a rollback it may be below
+        #: ``applied_slot``.
         self.stopped_slot = NEVER
         #: The slots from this one on are kept for the archive.
         self.archive_slot = NEVER
@@ -253,7 +255,7 @@ class Truncation:
         self._stalled: dict[int, tuple[int, int]] = {}
         #: This replica's ``applied_slot`` at each of the last few heartbeats.
         self._applied_lately: deque[int] = deque(maxlen=_CAUGHT_UP_HEARTBEATS)
-        # Well below the limit: a full log takes no commands, so it would never grow enough to be truncated.
+        # Must be well below ``max_log_bytes``: a full log stops growing, so it would never reach a higher threshold.
         self._worth_bytes = min(_TRUNCATE_LOG_BYTES, config.max_log_bytes // 4)
         self._patience_heartbeats = math.ceil(config.election_timeout_s / config.heartbeat_interval_s)
 
@@ -289,7 +291,10 @@ class Truncation:
         self._applied_lately.clear()
 
     def has_caught_up(self, index: int, view: View) -> bool:
-        """Return whether the replica at an index is in this epoch, and has applied what the leader had a moment ago."""
+        """Return whether replica ``index`` is in the epoch of ``view``, and at most a few heartbeats behind.
+
+        It must have applied all slots that this leader had applied ``_CAUGHT_UP_HEARTBEATS`` heartbeats ago.
+        """
         progress = self.progress_of(index)
         needed = max(self.below, view.first_slot, min(self._applied_lately, default=self.applied_slot))
         return progress is not None and progress.epoch == view.epoch and progress.applied_slot >= needed
@@ -333,8 +338,8 @@ class Truncation:
     def _safe_below(self, view: View, log_bytes: int) -> int:
         """Return the first slot that some replica may still need.
 
-        Until the log reaches half of its limit (``is_long``), replicas that are waiting to join the view count too.
-        Otherwise they would never catch up.
+        Until the log exceeds half of its limit (``is_long``), slots are also kept for replicas that are waiting to join
+        the view. Otherwise those replicas would never catch up.
         """
         applied = [self.applied_slot]
         for index in view.replicas:

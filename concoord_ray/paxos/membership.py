@@ -1,7 +1,7 @@
 """Choose the next view: of the wanted size, with dead acceptors replaced, and without replicas that are long away.
 
-This is the judgement of one leader. Safety does not depend on it, because a view holds only once a majority of the
-present acceptors has accepted its stop-sign.
+The leader makes this choice alone. Safety does not depend on the choice, because a new view takes effect only once a
+majority of the current acceptors has accepted the stop-sign that names it.
 
 - An acceptor that is silent is replaced by another incarnation at its index, if the new incarnation answers (Rule P8).
   An acceptor that still answers is never replaced, whatever Ray believes.
@@ -42,11 +42,11 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
 
     Once it is complete, the surplus members can be stopped. ``standings`` has the view and the durable slot of each
     remaining replica that has answered. All remaining replicas must have answered, and must be in the same view, which
-    has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader that
-    died may have proposed another size in it, and its stop-sign may still be adopted.
+    has this size and began after ``resized_slot``. An earlier view does not count, even of the same size: a leader of
+    that view may have proposed a stop-sign for another size before it died, and a later leader may still adopt it.
 
-    Enough disks must hold everything before that view, because a replica that restarts from an older snapshot would
-    need the acceptors of an older view.
+    ``COPIES`` replicas (or all, if there are fewer) must also have all slots before the new view on disk, because a
+    replica that restarts from an older snapshot would need the acceptors of an older view.
     """
     views = {view for view, _ in standings}
     view = next(iter(views), None)
@@ -155,7 +155,7 @@ class ViewPlanner:
         return max([held, *(index for index in there if truncation.has_caught_up(index, view))])
 
     def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
-        """Return the indices of the replicas for the next view. Keep the current ones if none of those is reachable."""
+        """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""
         wanted = []
         for position in range(self.size.replicas):
             index = self._replica_for(position, view, truncation)

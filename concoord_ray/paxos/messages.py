@@ -59,8 +59,8 @@ class Member(NamedTuple):
 class View(msgspec.Struct, frozen=True, array_like=True):
     """The membership of one epoch, which begins at ``first_slot`` and ends with its stop-sign.
 
-    Acceptors are named by incarnation, because they vote with what they remember. Replicas do not vote, so they are
-    named by index alone, and any incarnation that has caught up with the log will do.
+    Acceptors are named by incarnation, because an acceptor that has lost its promises and votes must not vote again.
+    Replicas do not vote, so they are named by index alone, and any incarnation that has caught up with the log will do.
     """
 
     epoch: int
@@ -104,7 +104,7 @@ class Thrift(msgspec.Struct, frozen=True):
         return cls(asked, tuple(each for each in view.acceptors if each not in quickest))
 
 
-#: The first byte of a stop-sign: MessagePack, and so any batch of commands, never begins with it.
+#: The first byte of a stop-sign. No MessagePack value begins with this byte, so no batch of commands does.
 _STOP_SIGN = b"\xc1"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(View).decode
@@ -116,7 +116,7 @@ def stop_sign(following: View) -> bytes:
 
 
 def is_stop_sign(value: bytes) -> bool:
-    """Whether a slot's value is a stop-sign."""
+    """Return whether a slot's value is a stop-sign."""
     return value >= _STOP_SIGN and value.startswith(_STOP_SIGN)  # Batches sort lower, and comparing is quicker.
 
 
@@ -229,7 +229,7 @@ class Ping(_Message, frozen=True, array_like=True, tag=5):
 class Pong(_Message, frozen=True, array_like=True, tag=6):
     """Acceptor to replica: the answer to a ping.
 
-    What the acceptor had accepted for slots below ``truncated_below`` is dropped.
+    The acceptor has dropped its accepted values for all slots below ``truncated_below``.
     """
 
     epoch: int
@@ -310,7 +310,7 @@ class CatchUp(_Message, frozen=True, array_like=True, tag=9):
 class SnapshotPull(_Message, frozen=True, array_like=True, tag=13):
     """Replica to replica: send me a chunk of your snapshot ``number``, from ``offset`` on.
 
-    Number -1 asks for any snapshot that goes beyond slot ``above``.
+    If ``number`` is -1, any snapshot whose ``slot`` is greater than ``above`` will do.
     """
 
     above: int
@@ -366,7 +366,7 @@ class Promised(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=3, gc=False):
-    """Durable record: the p-value was accepted in this epoch, which also promises its ballot."""
+    """Durable record: ``pvalue`` was accepted in ``epoch``. The record also counts as a promise of its ballot."""
 
     epoch: int
     pvalue: PValue

@@ -4,13 +4,13 @@
 feeds events in (``receive``, ``connected``, ``disconnected``, ``tick``, ``propose``, ``confirm``) and performs
 ``outputs``.
 
-A leader executes its decisions at once, but tells the other replicas only once a tick: no client waits for them, and
-waking them for every slot would cost as much as the slot itself. If the leader dies before it has told them, the next
-leader finds the decisions in phase 1.
+A leader executes its decisions at once, but sends them to the followers only once a tick. No client waits for a
+follower, and waking the followers for every slot would cost as much as the slot itself. If the leader dies before it
+has sent some decisions, the next leader finds them in phase 1.
 
-Reads follow Rules R11 and R12: ``confirm`` begins the round, and ``read_barrier`` is the slot to wait for. Once a
-majority still promises this ballot, no later leader can have decided anything before the round began. Nor can another
-leader of this epoch have ended it: phase 1 would have found its stop-sign.
+Reads follow Rules R11 and R12: ``confirm`` begins a round of pings, and ``read_barrier`` is the slot to wait for. If a
+majority answers with this leader's ballot, no later leader can have decided anything before the round began. Nor can an
+earlier leader have ended the epoch, because this leader's phase 1 would have found the stop-sign.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ _PATIENCE_ELECTIONS = 10
 _SILENT_HEARTBEATS = 5
 
 
-#: How often a leader recomputes when a majority last answered. That costs more than all other work on an answer.
+#: ``majority_heard_at_s`` is recomputed only once it is this old, since that costs more than the rest of handling an
+#: acceptor's answer.
 _HEARD_PRECISION_S = 0.01
 
 
@@ -70,11 +71,11 @@ class EpochSync:
     of that epoch. Two things wait until the other replicas have followed:
 
     - **The first proposal** (Rule P9).
-    - **The next view change**, which may remove members that a lagging replica still needs. Disks must also hold what
-      happened before the epoch, because a replica that restarts from an older snapshot is behind.
+    - **The next view change**, which may remove members that a lagging replica still needs. It also waits until the
+      slots before this epoch are on disk, because a replica that restarts from an older snapshot would lag again.
 
-    A new leader does not know yet who is there, so it first hears from every connected replica. Nobody is waited for
-    forever: a replica that is silent or takes too long gets what it misses from the leader later.
+    A new leader does not know the other replicas' epochs, so it first waits for a progress report from every connected
+    replica. A replica that is silent or takes too long is not waited for, and catches up from the leader later.
     """
 
     def __init__(self, truncation: Truncation, config: Config, now_s: float) -> None:
@@ -97,12 +98,12 @@ class EpochSync:
                 self._silent.add(replica)
 
     def connected(self, replica: Member, now_s: float) -> None:
-        """Note that a connection is open."""
+        """Record that a connection to ``replica`` has opened."""
         self._linked[replica] = now_s
         self._silent.discard(replica)
 
     def disconnected(self, replica: Member) -> None:
-        """Note that a connection was closed."""
+        """Record that the connection to ``replica`` has closed."""
         self._linked.pop(replica, None)
         self._silent.discard(replica)
 
@@ -179,7 +180,8 @@ class Replica:
         self._config = config
         self._noop = noop
         self.leader = self._leader_of(view)
-        #: The acceptors that answer pings soonest; a slow disk may still be slow to accept.
+        #: The acceptors that answer pings soonest. This is separate from ``Leader.thrift``, because an acceptor with a
+        #: slow disk may answer pings quickly and p2a messages slowly.
         self._read_thrift = Thrift(view.acceptors)
         self.election = LeaderElection(me, config, rng=rng, now_s=now_s)
         self.election.schedule_candidacy(now_s, len(view.replicas), behind=-1)
@@ -218,7 +220,7 @@ class Replica:
         return now_s - self.majority_heard_at_s <= self._config.election_timeout_s
 
     def propose(self, value: bytes, now_s: float) -> int:
-        """Propose a value for the next slot, and return the slot. Only the leader may."""
+        """Propose a value for the next slot, and return the slot. Call this only on the leader."""
         return self.leader.propose(value, now_s)
 
     @property
@@ -229,7 +231,8 @@ class Replica:
     @property
     def is_behind(self) -> bool:
         """Whether other members have dropped the slots that this replica needs next, so that it needs a snapshot."""
-        return self._behind_at == self.learner.next_slot and not self.is_leader  # Phase 1 showed a leader what follows.
+        # A leader is never behind: phase 1 has reported all slots that follow its log.
+        return self._behind_at == self.learner.next_slot and not self.is_leader
 
     def set_members(self, acceptors: tuple[Member, ...], replicas: tuple[Member, ...]) -> None:
         """Record the acceptors and replicas that the registries list, whether or not they are in the view."""
@@ -248,7 +251,7 @@ class Replica:
         else:
             self._step_down(None if self.is_leader else self.election.leader, BOTTOM, now_s)
         self._hand_on(self.learner.ready(), now_s)
-        if self.election.leader is None:  # As at any start.
+        if self.election.leader is None:  # Campaign in turn, as a newly started replica does.
             self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=-1)
         return True
 
@@ -289,7 +292,7 @@ class Replica:
         """Handle one message from an acceptor or another replica."""
         if type(message) is P2b or type(message) is Pong or type(message) is P1b:
             self.membership.heard(source, now_s)
-            # Majorities are of this view's incarnations and this epoch alone.
+            # Only answers from this view's acceptors, and for this epoch, count towards a majority.
             if source in self._acceptors and message.epoch == self.view.epoch:
                 if now_s - self.majority_heard_at_s >= _HEARD_PRECISION_S:
                     heard_at_s = self.membership.majority_heard_at_s(self.view)
@@ -304,7 +307,7 @@ class Replica:
             self._receive_decisions(source, message, now_s)
         elif type(message) is Heartbeat:
             self._receive_heartbeat(source, message, now_s)
-        elif type(message) is Progress and source in self.peers:  # Not an earlier incarnation.
+        elif type(message) is Progress and source in self.peers:  # Ignore reports of earlier incarnations.
             self.truncation.progressed(source, message, now_s)
             self._epoch_sync.let_go(self.leader, now_s)
         else:
@@ -352,7 +355,7 @@ class Replica:
         if self.is_leader:
             self._lead(now_s)
         elif now_s >= self.election.deadline_s and self.truncation.applied_slot >= self.learner.first_slot:
-            self._become_candidate(now_s)  # Not while a snapshot is restored: it could answer nobody.
+            self._become_candidate(now_s)  # Not during a restore: this replica could not answer calls yet.
         else:
             self._scout_if_due(now_s)
         self.leader.tick(now_s)
@@ -385,7 +388,8 @@ class Replica:
         self.election.heard_at_s = now_s
         self.election.wait(now_s)
         self.outputs.send.append(Send((source,), self.truncation.own_progress(self.view.epoch)))
-        if message.decided > self.learner.next_slot:  # Decisions leave before the heartbeat that counts them.
+        # The leader sends decisions before the heartbeat that counts them, so missing ones are not just late.
+        if message.decided > self.learner.next_slot:
             self._log_repair.ask((source,), self.view.epoch, now_s)
 
     def _receive_following(self, message: Following, now_s: float) -> None:
@@ -399,7 +403,7 @@ class Replica:
         self.leader.retire()
         self._quorum_check.end()
         self.election.become_candidate(now_s)
-        # Our view may be long over: any peer that is further can help, or say that it hears the leader.
+        # Our view may have ended long ago. Peers answer with the decisions that we lack, and say if they hear a leader.
         self._log_repair.forget()
         self._log_repair.ask(self.peers, self.view.epoch, now_s)
         if self.me.index in self.view.replicas and self.learner.next_slot >= self.view.first_slot:
@@ -430,7 +434,7 @@ class Replica:
             return
         if self.leader.is_leading:
             self.confirmed_nonce = answered.nonce
-            if not answered.spared:  # All were asked, so these were the quickest.
+            if not answered.spared:  # All acceptors were asked, so those that have answered are the quickest.
                 self._read_thrift = Thrift.of(self.view, answered.who_promised(self.leader.ballot))
             self._quorum_check.end()
         elif self.leader.is_scouting and not self.leader.dropped_below:  # Phase 1 may be long: send heartbeats now.
@@ -473,7 +477,7 @@ class Replica:
         self._epoch_sync.let_go(self.leader, now_s)
         if now_s >= self._next_heartbeat_s:
             self._next_heartbeat_s = now_s + self._config.heartbeat_interval_s
-            self.leader.thrift = Thrift(self.view.acceptors)  # See anew which are the quickest.
+            self.leader.thrift = Thrift(self.view.acceptors)  # Ask all acceptors again, to find the quickest.
             self.truncation.decide(self.view, self.learner)
             self._send_heartbeat(self.peers)
             self._quorum_check.probe(self.membership.candidates(self.view), self.view)

@@ -23,9 +23,9 @@ _SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
 class Variables(NamedTuple):
     """The globals, defaults and closure variables of a function, by name. They are pickled with the function."""
 
-    #: The globals that it uses, in alphabetical order.
+    #: The globals that the function uses, in alphabetical order.
     globals: dict[str, Any]
-    #: The defaults of its parameters, and the variables of enclosing functions that it uses.
+    #: The defaults of the function's parameters, and the values of its closure variables.
     bound: dict[str, Any]
 
 
@@ -50,7 +50,7 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def imported_by(code: CodeType) -> Iterator[str]:
-    """Yield the modules that the ``import`` statements inside a function name."""
+    """Yield the name of each module that an ``import`` statement inside a function imports."""
     for each in nested_code(code):
         yield from (step.argval for step in dis.get_instructions(each) if step.opname == "IMPORT_NAME")
 
@@ -93,9 +93,9 @@ def _shared(step: dis.Instruction) -> Iterator[str]:
 
 
 def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
-    """Return the index of the instruction that loads the object which the instruction at ``index`` changes.
+    """Find the object that ``steps[index]`` changes, and return the index of the instruction that loads it.
 
-    ``skipped`` operands lie above that object on the stack, such as the key in ``x[key] = value``.
+    ``skipped`` is the number of operands above that object on the stack: 1 for the key in ``x[key] = value``.
     """
     if steps[index - 1].opname in _SWAPS:  # As in ``x.y += 1``: the new value lies above the object.
         while steps[index - 1].opname in _SWAPS:

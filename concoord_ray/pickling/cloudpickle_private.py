@@ -91,7 +91,7 @@ def with_bytecode(reduction: Any, code: CodeType) -> Any:
 
 
 def reduce_with_file_name(code: CodeType) -> Any:
-    """Reduce bytecode as cloudpickle does, but keep the name of its file, which later releases of cloudpickle drop."""
+    """Reduce a code object as cloudpickle does, but keep ``co_filename``, which newer cloudpickle releases drop."""
     make, arguments = REDUCERS[CodeType](code)
     return make, tuple(code.co_filename if type(x) is str and x == "<dynamic-code>" else x for x in arguments)
 
@@ -110,7 +110,7 @@ class ConvertingUnpickler(_Unpickler):
     """Python's slow unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
 
     def __init__(self, file: Any, finder: Any, convert: Callable[[Any], Any]) -> None:
-        """``finder`` is a ``values.Finder``."""
+        """``finder`` is the ``values.Finder`` that looks up the classes and handles in the pickle."""
         super().__init__(file)
         vars(self).update(find_class=finder.find_class, persistent_load=finder.persistent_load)
         self._convert = convert

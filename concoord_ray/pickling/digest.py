@@ -30,15 +30,15 @@ MAX_DEPTH = 100
 #: A set has no order, so it cannot be sampled. It is digested whole if it fits into the remaining budget, and otherwise
 #: contributes only its size. A set of plain values may exceed the budget by this factor.
 SET_FACTOR = 16
-#: A dict or deque is sampled among this many of its newest items. Skipping an item writes to its reference count, which
-#: copies a memory page that is shared with the standby process. Skipping a million items would pause all calls for up
-#: to a second.
+#: The sample of a dict or deque is taken from this many of its newest items. Getting to the sample means iterating over
+#: the items before it. That writes to their reference counts, which copies memory pages that are shared with the
+#: standby process. Iterating over a million items would pause all calls for up to a second.
 REACH = 10_000
 
 PLAIN = frozenset(map(identity, PLAIN_TYPES))
 _NUMBERS = frozenset(map(identity, (int, float, bool, type(None))))
 _TEXTS = frozenset(map(identity, (str, bytes)))
-#: First byte of each token that is not MessagePack, which never uses it.
+#: The first byte of each token (see ``_Walk``) that is not MessagePack. No MessagePack value begins with this byte.
 _MARK = b"\xc1"
 
 #: ``exact_digest`` walks an object that is part of a cycle once for each path that leads to it. The paths through a
@@ -91,7 +91,7 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
 def exact_digest(value: Any, *, instead: Instead) -> bytes:
     """Return a hash of a whole value, however large. Raises TooTangled if it cannot be walked whole.
 
-    Unlike in ``digest``, the order of a dict's items does not matter, and the code and closure of a lambda do.
+    Unlike ``digest``, it ignores the order of a dict's items, and includes the code and closure of a lambda.
     """
     return _WholeWalk(instead).hashed([value])
 
@@ -167,7 +167,7 @@ def _kind_of(cls: type, name: str) -> _TypeInfo:
     members = chain.from_iterable(own.items() for _, own in bases)
     return _TypeInfo(
         _MARK + encode_plain(name),
-        next((base for base, _ in bases if base in _SETS), None)  # Its own ``__reduce__`` may list it in any order.
+        next((base for base, _ in bases if base in _SETS), None)  # Its own ``__reduce__`` has no fixed order.
         or next(base for base, own in bases if base in _KNOWN or "__reduce__" in own or "__reduce_ex__" in own),
         reduce,
         frozenset(member for member, value in members if issubclass(type(value), functools.cached_property))
@@ -204,7 +204,7 @@ def _plain(value: Any) -> bytes:
 
 
 def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
-    """Return whether all values are of the types with these identities."""
+    """Return whether the type of every value is in ``types``, which holds the ``id()`` of each allowed type."""
     return types.issuperset(map(identity, map(type, values)))
 
 
@@ -344,13 +344,13 @@ class _WholeWalk(_Walk):
 
     def __init__(self, instead: Instead) -> None:
         super().__init__(0, instead)
-        #: By identity, each object that was walked, and its hash. The hash is None if it depends on the path, because
-        #: the object leads to a cycle. The object is kept so that no other gets its identity.
+        #: (object, hash) for each object that was walked, by its ``id()``. The hash is None if the object leads to a
+        #: cycle, since it then depends on the path. The object is stored so that its ``id()`` cannot be reused.
         self._walked: dict[int, tuple[Any, bytes | None]] = {}
         self._cycles = self._repeats = 0
 
     def hashed(self, value: Any) -> bytes:
-        """Return the bytes that stand for a value, instead of appending them to ``tokens``."""
+        """Return the hash of ``value``, or its encoding if it is of a plain type. ``tokens`` is left unchanged."""
         if identity(type(value)) in PLAIN:
             return _plain(value)
         at, start, cycles = identity(value), len(self.tokens), self._cycles
@@ -376,14 +376,14 @@ class _WholeWalk(_Walk):
             return [value.dtype.str, *value.shape, value.tobytes()]
         if kind.base == "numpy.ma.MaskedArray":
             return [value.data, value.mask]
-        if cls is FunctionType and "<" in value.__qualname__:  # A lambda or a local function: many have one name.
+        if cls is FunctionType and "<" in value.__qualname__:  # A lambda or local function: the name is not unique.
             return [value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__]
         if cls is CodeType:
             return [value.co_code, value.co_consts, value.co_names]
         if _is_iterator(cls):
             return list(value.__reduce__()[1:])
         state = super()._state(value, kind, budget)
-        if not state and cls in cloudpickle.Pickler.dispatch_table:  # Only cloudpickle knows it, like ``dict.keys()``.
+        if not state and cls in cloudpickle.Pickler.dispatch_table:  # Needs cloudpickle, like ``dict.keys()``.
             return list(cloudpickle.Pickler.dispatch_table[cls](value)[1:])
         return state
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from concoord_ray.protocol.tags import stored
 
-#: The attribute in which an enum caches the enum members that only its other versions have, by name.
+#: The name of the attribute in which an enum class caches, by name, received enum members that it does not define.
 _UNKNOWN = "__concoord_unknown__"
 #: The key in an enum's pickled state under which the attributes of its members are stored, by member name.
 _ATTRIBUTES = ""
@@ -72,7 +72,10 @@ def make_enum(
 
 
 def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Give the members of an enum their attributes, and return the rest of the class's state. Works for any class."""
+    """Give the members of an enum their attributes from ``state``, and return the rest of ``state``.
+
+    For a class that is not an enum, the result is an unchanged copy of ``state``.
+    """
     for name, attributes in state.get(_ATTRIBUTES, {}).items():
         vars(cls[name]).update(attributes)
     return {name: value for name, value in state.items() if name != _ATTRIBUTES}
@@ -98,8 +101,8 @@ def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tup
 
     ``parts`` has the name and value of the pickled member, or of each single flag in it. ``names`` are the names of all
     members in the version that was pickled. Members are matched by name first, because ``auto()`` renumbers them. If
-    the name is unknown, a member of ``cls`` with the same value counts as a renaming, provided that its name is not in
-    ``names``.
+    ``cls`` lacks the name, a member of ``cls`` with the same value is taken to be the renamed member, unless that
+    member's own name is in ``names``.
     """
     members = cls.__members__
     known = []

@@ -48,7 +48,7 @@ def encode_exception(error: BaseException) -> bytes:
     for attempt in (_whole, _with_reprs, _text_only):
         try:
             return _pack(encode(attempt(error)), text)
-        except BaseException as another:  # User code may raise anything. The next attempt uses less of it.
+        except BaseException as another:  # User code may raise anything. The next attempt runs less user code.
             if is_out_of_memory(another):
                 raise
     raise AssertionError("a string can be pickled")
@@ -135,7 +135,7 @@ def _rebuilt(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
     for name, value in state.items():
         member = getattr(builtin, name, None)
         if isinstance(member, MemberDescriptorType):
-            with contextlib.suppress(AttributeError, TypeError):  # A constant that ``args`` has set already.
+            with contextlib.suppress(AttributeError, TypeError):  # A read-only attribute, already set from ``args``.
                 member.__set__(error, value)
         else:
             _DICT.__get__(error)[name] = value

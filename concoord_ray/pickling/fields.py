@@ -31,7 +31,7 @@ def known_fields(cls: type) -> tuple[str, ...]:
 
 
 def as_instance_of(cls: Any, value: Any) -> Any:
-    """Return a value as an instance of ``cls``, which is another version of its class. The value itself may be reused.
+    """Convert ``value`` to ``cls``, another version of its class. The conversion may change ``value`` in place.
 
     Return None if the value cannot be converted. That is the case if the value has a field that ``cls`` lacks and that
     is not at its default, or if ``cls`` has an additional field without a default.

@@ -68,9 +68,9 @@ class _ViewReader(io.RawIOBase):
 
 
 class ClassTable:
-    """Resolves the classes in pickles for one group.
+    """Unpickles values for one group, and chooses which class object to use for each class in the pickle.
 
-    It never modifies the mappings that it is given, so reads can use it.
+    It never modifies the mappings that it is given, so ``@readonly`` calls can use it too.
     """
 
     def __init__(
@@ -91,15 +91,15 @@ class ClassTable:
         self._names = names
         self._installed = installed
         self._replaces = replaces
-        #: The classes of the group that were used where the pickle names an installed class.
+        #: The group's classes that were used in place of a class that the pickle would have imported by name.
         self.replacements: list[type] = []
         #: The classes that arrived by value and were not replaced by one of the group's, by the id of their version.
         self.received: dict[Any, Any] = {}
         #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
         self._empty: set[type] = set()
-        #: The group's classes, by full name, for each class that arrived with different fields from the group's
-        #: preferred version.
+        #: Maps a full name to the group's classes of that name, in order of preference. A name is here if a class has
+        #: arrived with other fields than the first of these classes.
         self._edited: dict[str, list[type]] = {}
 
     def makers(self) -> Makers:
@@ -211,7 +211,11 @@ class ClassTable:
         return cls
 
     def _converted(self, value: Any) -> Any:
-        """Convert a value to the group's first version of its class that can represent all the value's fields."""
+        """Convert ``value`` to the most preferred version of its class in the group that can hold all its fields.
+
+        If the called object's code uses the class, only that version is tried, and ValueError is raised if the value
+        does not fit. Otherwise a value that fits no version is returned unchanged.
+        """
         version = sent_version(type(value))
         if version is None or version.full_name not in self._edited:
             return value

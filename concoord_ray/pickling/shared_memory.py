@@ -93,9 +93,9 @@ class Memories:
 
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
-        #: An array that NumPy has unpickled may be writable although a ``bytes`` object owns its memory. All arrays on
-        #: such an object are restored on one ``bytearray`` instead. This dict maps the identity of the ``bytes`` object
-        #: to (bytes, bytearray).
+        #: Maps the ``id()`` of each ``bytes`` object that owns an array's memory to (that object, a bytearray copy).
+        #: All arrays on that object are restored on the one copy, because an array that NumPy has unpickled may be
+        #: writable although ``bytes`` own its memory.
         self._copies: dict[int, tuple[bytes, bytearray]] = {}
         #: (start address, end address, identity of the base object) of all memory that was written, sorted and without
         #: overlaps.
@@ -215,7 +215,7 @@ def _octets(storage: Any) -> memoryview:
 def _storage(kind: Any, contents: bytearray) -> Any:
     storage = kind(len(contents))
     _octets(storage)[:] = contents
-    contents.clear()  # Free it now: the unpickler holds it to the end.
+    contents.clear()  # Free the memory now: the unpickler keeps ``contents`` until it finishes.
     return storage
 
 
@@ -249,7 +249,7 @@ def _order(plain: Any) -> tuple[int, ...]:
 
 
 def _memory(owner: Any) -> Any:
-    """Return all items of an array that owns its memory, in memory order; None if there are gaps."""
+    """Return a flat view of all items of the base array ``owner``, in memory order; None if it is not contiguous."""
     plain = sys.modules["numpy"].ndarray.view(owner, sys.modules["numpy"].ndarray)
     in_order = plain.transpose(_order(plain))
     return in_order.reshape(-1) if in_order.flags.c_contiguous else None
@@ -282,7 +282,7 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
     elif contents is not None:
         _memory(made).view("u1")[:] = sys.modules["numpy"].frombuffer(contents, "u1")
         if type(contents) is bytearray:
-            contents.clear()  # Free it now: the unpickler holds it to the end.
+            contents.clear()  # Free the memory now: the unpickler keeps ``contents`` until it finishes.
     made.flags.writeable = may_write
     _set_attributes(made, attributes)
 

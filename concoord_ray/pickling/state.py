@@ -58,7 +58,7 @@ _KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec",
 
 @contextlib.contextmanager
 def without_collections() -> Iterator[None]:
-    """Disable garbage collection. Pickling makes little garbage, and searching for it would take most of the time."""
+    """Disable garbage collection. Pickling makes little garbage, but collections would dominate its time."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -91,7 +91,10 @@ class StatePickler(CodePickler):
 
     @override
     def _class_id(self, obj: Any, drawn: Any) -> Any:
-        """Return the version of a class. A class that a method has created is unique, so it keeps its random id."""
+        """Return the ``Version`` that a class arrived with, as a tuple.
+
+        A class that a method has created did not arrive with one. It is unique, so its id is the random id ``drawn``.
+        """
         return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
 
 
@@ -102,7 +105,7 @@ class DroppingPickler(StatePickler):
     """
 
     def __init__(self, dropped: list[type], *arguments: Any) -> None:
-        """The types of the dropped values are appended to ``dropped``. ``arguments`` are for the other base."""
+        """The types of the dropped values are appended to ``dropped``. ``arguments`` go to the next base class."""
         super().__init__(*arguments)
         self._dropped = dropped
 
@@ -116,7 +119,7 @@ class DroppingPickler(StatePickler):
             reducer = self.dispatch_table.get(kind)
             return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
         except TypeError as error:
-            # An error that names another type comes from something inside the value, which has other data too.
+            # If the error names another type, only a part of the value is at fault, and the rest is data to keep.
             is_refused = f"{kind.__name__}' " in (text := summary_of(error)) and "cannot pickle" in text
             if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
                 self._dropped.append(kind)
@@ -137,7 +140,8 @@ def failure(
 ) -> SnapshotFailed:
     """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object.
 
-    ``timers`` has the pending timers of each object. The inside of this package's classes is searched last.
+    ``timers`` has the pending timers of each object. Instances of this package's classes, and then the timers, are
+    searched only if the rest of the objects' state can be pickled.
     """
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
@@ -166,7 +170,11 @@ class Fault(NamedTuple):
 
 
 def check(instance: Any, given: Iterable[Any]) -> None:
-    """Raise TypeError if a new object could not be in a snapshot. ``given`` are the objects in its arguments."""
+    """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
+
+    ``given`` are other replicated objects that ``instance`` may refer to, such as those in its constructor's arguments.
+    They are not checked. An object that is merely nested too deeply is accepted (see ``Fault.is_depth``).
+    """
     fault = fault_of(instance, by_identity(given))
     if fault is not None and not fault.is_depth:
         text = (
@@ -188,7 +196,8 @@ def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, p
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
     value. Without ``has_ours`` it also skips instances of this package's classes, which can be pickled unless a user
     has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
-    objects that it was given. ``place`` is shown instead of the path to the value at fault.
+    objects that it was given. If ``place`` is given, the ``Fault`` shows that text instead of the path to the
+    unpicklable value.
     """
     file = ChunkedBytes()
     pickler = _Excerpt(file, instance, others, has_ours=has_ours)
@@ -329,9 +338,9 @@ def _parts(parent: Any) -> Iterator[tuple[str, Any]]:
 def runs_to_restore(obj: Any) -> bool:
     """Return whether unpickling this object, or any other of its type, runs user code.
 
-    If so, a new snapshot is unpickled once as a test. The log is truncated after a snapshot, so the snapshot must be
-    loadable. Loading may still fail on another node that lacks a file or a module. The error then names the object and
-    the code that raised.
+    If the state has such an object, each new snapshot is unpickled once as a test: the log is truncated after a
+    snapshot, so the snapshot must be loadable. Loading may still fail on another node that lacks a file or a module.
+    The error then names the object and the code that raised.
 
     User code is all code that is neither Python's nor ours, whether it was sent or installed. Installed C code is
     trusted, because arrays are common and large, and can be unpickled. User code can run even for a class that does not

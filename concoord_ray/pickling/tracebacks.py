@@ -18,14 +18,14 @@ from typing import Any
 
 from concoord_ray.protocol.tags import PACKAGE
 
-#: The attached constant is (this mark, ((line number, text), ...)).
+#: Identifies the constant that ``with_source`` attaches to bytecode: ``(_MARK, ((line number, text), ...))``.
 _MARK = "concoord source"
 #: The frames of these packages are shown although they are ours: their functions are the methods that users call.
 _SHOWN_PACKAGES = (f"{PACKAGE}.objects.", f"{PACKAGE}.classic.")
 
 
 def with_source(code: CodeType) -> CodeType:
-    """Return bytecode with its source lines attached, also to the functions that are defined inside it."""
+    """Return ``code`` with its source lines attached. Functions that are defined inside it get their lines too."""
     return code if has_source(code) else _with_source(code, code.co_filename)
 
 
@@ -51,7 +51,7 @@ def own_constants(code: CodeType) -> tuple[Any, ...]:
 
 
 def format_traceback(error: BaseException) -> str:
-    """Format an exception and its causes as Python does, but without the frames of the machinery that called it."""
+    """Format an exception and its causes as Python does, but without this package's internal frames."""
     whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
     pending: list[tuple[Any, Any]] = [(whole, error)]
     for summary, each in pending:  # The loop appends to it.

@@ -104,7 +104,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
 
     def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
         super().__init__(file, _PROTOCOL)
-        #: Types whose instances need nothing special.
+        #: A cache of the types whose instances ``reducer_override`` leaves to ordinary pickling.
         self._ordinary: set[type] = set()
         #: The names of the enum members, by enum class.
         self._enums: dict[type, tuple[str, ...]] = {}
@@ -176,7 +176,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             rest[0] = members, slots
         if make is make_empty_class:
             args[3]["__qualname__"] = obj.__qualname__  # Otherwise a nested class would look like a top-level one.
-            if vars(obj).get("__slots__"):  # Else its instances would not fit the reader's class.
+            if vars(obj).get("__slots__"):  # Keep the instances' layout, so that they fit the reader's class.
                 args[3]["__slots__"] = obj.__slots__
         at = CLASS_ID_POSITION[make]
         return make, (*args[:at], self._class_id(obj, args[at]), *args[at + 1 :]), *rest
@@ -191,7 +191,7 @@ Objects = Mapping[int, tuple[str, Any]]
 
 
 class _ClassPickler(CodePickler):
-    """Pickles a value for another process, and writes each class in full."""
+    """Pickles a value for another process. Unlike ``_Pickler``, it does not use cached pickles of classes."""
 
     #: The object that was pickled last. After an error it is the one at fault.
     last: Any = None
@@ -267,7 +267,8 @@ class _Pickler(_ClassPickler):
         return super()._reduce_code(obj)
 
 
-#: A class with a larger pickle is written as part of the value, so that it shares its helpers with other classes.
+#: A class whose pickle is larger than this is not sent as a cached pickle. It is pickled together with the value, so
+#: that helpers which it shares with other classes are written only once.
 _MAX_CACHED_CLASS_BYTES = 1 << 16
 _encoded_classes: WeakKeyDictionary[type, tuple[Version, bytes]] = WeakKeyDictionary()
 
@@ -339,7 +340,8 @@ Makers = Mapping[tuple[str, str], Callable[..., Any]]
 class Finder:
     """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
 
-    ``resolve`` turns a handle's (ensemble id, object) into a value. ``makers`` replace functions that the pickle calls.
+    ``resolve`` is called with the ensemble id and the id or ``ObjectInfo`` of each replicated object in the pickle, and
+    returns the value to use for that object. ``makers`` replace functions that the pickle calls.
     """
 
     def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
@@ -354,7 +356,7 @@ class Finder:
         return self._given
 
     def persistent_load(self, pid: Any) -> Any:
-        """Return the value for something that ``_ClassPickler.persistent_id`` has returned."""
+        """Decode a ``pid`` from ``_ClassPickler.persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
         if type(pid) is bytearray:
             return pid
         if self._resolve is None:
@@ -429,8 +431,8 @@ class _OwnTypes:
     Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
     instance of that class, whatever its version is, provided that the value fits into its fields.
 
-    In a Ray worker, the classes of the driver's script are in no module. They are found by their version, among the
-    subclasses of their base class.
+    In a Ray worker, the classes of the driver's script cannot be looked up in any module. They are found by their
+    version, among the subclasses of their base class.
     """
 
     def __init__(self) -> None:
@@ -505,7 +507,7 @@ def _named_class(module: object, qualname: str) -> Any:
 
 
 def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
-    """Return this process's own class for a received one, or None."""
+    """Return the class of this process that corresponds to a received class, or None if there is none."""
     named = _named_class(module, qualname)
     if named is not None and version.full_name:
         return named
@@ -525,7 +527,7 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any) -> A
     return next((each for each in same_name if version.full_name and name_of(each) == version.full_name), None)
 
 
-#: The classes that were created for results, by version.
+#: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.
 _built: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 
@@ -586,7 +588,7 @@ def builtin_base(cls: type[BaseException]) -> Any:
 
 
 def _needs_rebuilding(cls: type[BaseException]) -> bool:
-    """Return whether pickle would call a user's ``__init__`` with the arguments of ``Exception``."""
+    """Return whether plain pickle would rebuild an exception by calling a non-builtin class with its ``args``."""
     builtin = builtin_base(cls)
     return builtin is not cls and (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
 

@@ -61,7 +61,7 @@ _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib"
 #: Folders of installed packages, in every Python installation and every home directory.
 _SITES = frozenset({"site-packages", "dist-packages"})
 _OURS = __name__.split(".", maxsplit=1)[0]
-#: Packages that every replica has, in whichever folder.
+#: Packages that are never sent by value, even if they are not installed: every replica has them.
 _NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
 #: Packages of replicated classes, which are sent by value even if they are installed.
 _pinned: set[str] = set()
@@ -72,7 +72,8 @@ _BUDGET = 20_000
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
 
-#: For each module that is sent by value, the names of its attributes that are used by code whose version was computed.
+#: For each module that is sent by value, the names of the attributes that code uses. ``_used`` adds to them whenever
+#: the version of a class is computed, and ``used_part`` sends only these attributes.
 _used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
 
 #: The attributes that importing gives to a module. They are never sent.
@@ -289,7 +290,10 @@ def sent_version(code: Any) -> Version | None:
 
 
 def _methods(code: Any) -> tuple[int, ...]:
-    """Return the identities of a class's methods. Other attributes are left out, since they may be counters."""
+    """Return the ``id()`` of each method of a class, by which ``version_of`` notices that a method was replaced.
+
+    Other attributes are left out, since they may change all the time, as counters do.
+    """
     return tuple(
         identity(member) for member in getattr(code, "__dict__", {}).values() if identity(type(member)) in _CODE
     )
@@ -390,7 +394,7 @@ class _Graph:
         return None if parts is None else parts(value)
 
     def _spread(self, following: list[list[int]]) -> bool:
-        """Let each vertex reach all that its successors reach. Return False if that changed nothing."""
+        """Add to each vertex's ``reach`` that of its successors in ``following``. Return whether anything changed."""
         before = self.reach.copy()
         for index in reversed(range(len(following))):
             for each in following[index]:
@@ -466,7 +470,7 @@ def _is_content(cls: type, name: str, member: Any) -> bool:
     if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
         return False
     inherited = [vars(base)[name] for base in cls.__bases__ if name in vars(base)]
-    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Ray's copies lack these.
+    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Ray's copies omit these.
 
 
 def _is_same_constant(one: Any, other: Any) -> bool:
@@ -507,7 +511,7 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
 
 
 def used_part(module: ModuleType) -> dict[str, Any]:
-    """Return the attributes of a module that the code to be sent uses.
+    """Return those attributes of ``module`` that are used by the code that is being sent.
 
     The other attributes are left out, because they may be unpicklable, such as a lock.
     """
@@ -607,7 +611,7 @@ PYTHON = sys.version_info[:2]
 
 
 class OtherPython(LookupError):
-    """Raised when code is needed that another version of Python has compiled.
+    """Raised when stored code cannot be loaded because another version of Python has compiled it.
 
     For a class, ``full_name`` is its "module:Class".
     """

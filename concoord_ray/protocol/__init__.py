@@ -12,20 +12,22 @@ Sessions:
   anything that the leader had not seen. A leader whose own process has paused first restarts all leases, because it
   could not have heard the clients.
 - R4. When a session ends, its calls that wait for the loss of a lock are answered first, then its other waiting calls
-  are cancelled, and only then are its locks and permits released. Otherwise it could be granted one of them again.
+  are cancelled, and only then are its locks and permits released. Otherwise a released lock or permit could be granted
+  to a waiting call of the same session.
 - R5. An owner is a thread of a session, with its asyncio task and Ray task if there are any. What a Ray task holds is
   released when the task ends, because Ray reuses processes: the next task must not inherit the last one's locks. The
-  end of a task cancels only those of its calls that wait to hold something. Its other calls, such as a ``put``, go on;
-  if one of them acquires something later, that is released at once.
+  end of a task cancels only those of its calls that wait for something that must be released later, such as a lock. Its
+  other calls, such as a ``put``, go on; if one of them acquires such a thing later, that is released at once.
 
 Exactly once:
 
-- R6. Replies are acknowledged one by one, not up to a highest seq: one waiting ``acquire`` would keep all later replies
-  for hours. A command that arrives again after its reply was acknowledged ends with ``OutcomeUnknown``.
+- R6. Replies are acknowledged one by one, not up to a highest seq. Otherwise one waiting ``acquire`` could force the
+  replicas to store all later replies for hours. A command that arrives again after its reply was acknowledged ends with
+  ``OutcomeUnknown``.
 - R7. A cancellation is a command in the log. It takes a waiting call out of its queue, stops a call that has not
   executed yet, and gives back a grant whose reply is not acknowledged. Any other effect of the call stays.
-- R8. Replicas do not share who waits for which reply, so clients send unanswered calls again after a change of leader.
-  A waiting call keeps its place in the queue. Calls that were in flight together may execute in another order.
+- R8. Only the leader knows which client waits for which reply, so clients send unanswered calls again after a change of
+  leader. A waiting call keeps its place in the queue. Calls that were in flight together may execute in another order.
 - R9. A call ends with ``QuorumLost`` only if it was never sent to a leader, so that a retry is safe. If it may have
   executed, it ends with ``OutcomeUnknown``.
 - R10. What a method changed before it raised stays changed, on every replica alike, as with an ordinary Python object.
@@ -45,7 +47,8 @@ Snapshots:
 
 - R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock
   of two conditions. Each group can be saved and loaded, or fail, alone. Sessions, timers and code are stored apart from
-  groups. A group that cannot be pickled is quarantined, and from then on snapshots count although they lack part of it.
+  groups. A group that cannot be pickled is quarantined. From then on a snapshot is valid even though it lacks part of
+  that group.
 - R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
   With ``storage=`` it always takes a few, because each replica's disk must restore the ensemble by itself.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that
@@ -63,13 +66,14 @@ Waiting calls:
 
 Faults of user code:
 
-- R20. User code runs only in the executor process. A crash, a hang, a lack of memory or a missing library decides
-  nothing: the replica rolls back to the start of that slot, and waits.
+- R20. User code runs only in the executor process. A crash, a hang, a lack of memory or a missing library does not
+  by itself settle the call's outcome: the replica rolls back to the start of that slot, and waits.
 - R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
   applies from there on every replica. A leader proposes no verdict while it knows of a replica that has executed that
-  slot without a fault, unless that replica's state is wrong. It executes nothing before it has learned the verdicts of
-  earlier leaders. A crash or hang quarantines only the object whose call it was, since the rollback has left its group
-  in a good state. A release is made all the same: at once, or when the quarantine ends.
+  slot without a fault, unless that replica's state is wrong. A new leader executes nothing before it has learned the
+  verdicts of earlier leaders. A crash or hang quarantines only the object that was called, since the rollback has left
+  its group in a good state. A call that gives a grant back, such as ``release``, still takes effect on a quarantined
+  object: at once, or when the quarantine ends.
 - R22. A verdict says which of the skipped calls may have been answered. If the log shows that a leader has executed
   them, they are stored, and run when the object is resumed or upgraded. Otherwise the error names the slots in doubt,
   and a constructor or an upgrade is only undone.

@@ -73,7 +73,7 @@ class ChunkedBytes:
             self._size += len(piece)
 
     def _parts(self, begin: int, size: int) -> Iterator[bytes]:
-        """Yield the parts of a section; a piece that lies in it completely is not copied."""
+        """Yield the ``size`` bytes from offset ``begin`` on, piece by piece. Whole pieces are not copied."""
         index = bisect_right(self._begins, begin) - 1
         while size > 0 and begin < self._size:
             piece, first = self.pieces[index], begin - self._begins[index]

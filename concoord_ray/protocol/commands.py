@@ -24,7 +24,7 @@ from concoord_ray.protocol.tags import stored
 LARGE_BYTES = 256 << 10
 #: Values of ``Verdict.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
-#: ``Verdict.slot`` of a fault in a read or a snapshot, until the leader proposes it.
+#: ``Verdict.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the verdict.
 OUTSIDE_LOG = -1
 
 
@@ -49,11 +49,11 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FaultKind(IntEnum):
-    """The kind of user code that a verdict blames, as far as that changes how the verdict is applied."""
+    """The kind of user code that a verdict blames. The kind determines how the verdict is applied."""
 
     #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
     OTHER = 0
-    #: A constructor. Skipping it leaves no object that could tell callers of the fault.
+    #: A constructor. If it is skipped, the object does not exist, so no quarantine can report the fault to callers.
     CONSTRUCTOR = 1
     #: ``__del__``. The object must never be finalized.
     FINALIZER = 2
@@ -63,7 +63,7 @@ class FaultKind(IntEnum):
     UNPICKLING = 4
     #: Replaying the answered calls of a quarantined object. The object stays quarantined.
     REPLAY = 5
-    #: A hook of a primitive, as at the end of a session. Only freezing the group keeps it from running.
+    #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
     HOOK = 6
 
 
@@ -124,8 +124,9 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The leader had executed every slot below this one.
     applied_below: int = 0
     verdicts: tuple[Verdict, ...] = ()
-    #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token before
-    #: ``applied_below``. ``raised`` has (slot, object) of each call that raised in the ``checked_slots`` before it.
+    #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
+    #: before slot ``applied_below``. ``raised`` has (slot, object id) of each call that raised in the last
+    #: ``checked_slots`` slots before ``applied_below``.
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
@@ -147,19 +148,19 @@ class MethodFlag(IntFlag):
     TAKES_COMMAND = 2
     #: May park its caller.
     PARKS = 4
-    #: Waits for the loss of a grant. A client that cannot keep its lease answers True by itself.
+    #: Waits for the loss of a grant. If its lease may have expired, the client itself ends the call with True.
     AWAITS_LOSS = 8
     #: Runs in the caller's process, and calls other methods from there.
     IN_CALLER = 16
     #: Waits until its guard holds.
     GUARDED = 32
-    #: Gives back what its caller took: executed even if the caller is cancelled or times out.
+    #: Gives a grant back, as ``release`` does. The call is executed even if the caller is cancelled or times out.
     GIVES_BACK = 64
-    #: Takes something for its caller: withdrawn when nobody can receive its result any more.
+    #: Acquires a grant, as ``acquire`` does. The call is cancelled when nobody can receive its result any more.
     TAKES = 128
     #: A property: a call returns its value.
     PROPERTY = 256
-    #: Has ``PARKS`` only so that cancelling its call can undo it.
+    #: Never parks its caller. The method has ``PARKS`` only so that a cancellation can undo a call's effect.
     NEVER_WAITS = 512
 
 
@@ -170,7 +171,7 @@ class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", g
 class OpenSession(_Command, frozen=True, array_like=True, tag=1):
     """Open a session with the lease ``ttl_ns``. The result is its number, which is never used again.
 
-    The entry's seq is a random nonce of the client: a retry finds the session that it opened.
+    The entry's seq is a random nonce chosen by the client, so that a retry gets the session of the first attempt.
     """
 
     ttl_ns: int
@@ -189,7 +190,7 @@ class ExpireSession(_Command, frozen=True, array_like=True, tag=3):
     """End ``session``, which was silent for the length of its lease.
 
     The command has no effect if the session logged anything after ``seen_slot``. A gateway that saw the process die
-    proposes it with ``NO_SLOT_AFTER``. It gets a reply only if the entry has a seq.
+    sets ``seen_slot`` to ``NO_SLOT_AFTER``. The command is answered only if the entry's seq is not 0.
     """
 
     session: int
@@ -334,7 +335,8 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
 class EndWait(_Command, frozen=True, array_like=True, tag=37):
     """Let call ``seq`` of the entry's own session time out now, if it is parked with a timeout.
 
-    A method's timeout counts from the call's slot. If the call was slow to get there, its caller's time is over sooner.
+    The replicas count a method's timeout from the call's slot. If the call was slow to reach the log, the timeout ends
+    sooner by the caller's clock, and the client sends this command.
     """
 
     seq: int
@@ -364,11 +366,14 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
 
 
 class NextSlot(_Command, frozen=True, array_like=True, tag=47):
-    """Read: return the first slot that is not executed. All that was acknowledged before is below it."""
+    """Read: return the first slot that is not executed. Every command answered before this read is in a lower slot."""
 
 
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
-    """End a Ray task of the entry's own session: release what it held, and cancel its calls that wait to hold more."""
+    """End a Ray task of the entry's own session (Rule R5).
+
+    What the task holds, such as locks and permits, is released. Its calls that wait for such things are cancelled.
+    """
 
     task: str
 
@@ -377,7 +382,7 @@ class Resize(_Command, frozen=True, array_like=True, tag=12):
     """Set how many acceptors and replicas the ensemble is to have; the leader then proposes a view of that size.
 
     None leaves a number unchanged. The result is (this command's slot, acceptors, replicas): views that begin above
-    that slot have this size, or a later one.
+    that slot have this size, or that of a later ``Resize``.
     """
 
     acceptors: int | None
@@ -449,7 +454,7 @@ OWN = 0
 
 
 class Keep(_Command, frozen=True, array_like=True, tag=17):
-    """Record a change in which nameless objects the process of ``session`` has handles of.
+    """Update the set of nameless objects for which the process of ``session`` has handles.
 
     A nameless object is deleted when nothing refers to it any more.
 
@@ -484,13 +489,13 @@ class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
 class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     """Add a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
 
-    The object that had ``object_id`` there is now called ``name``, and the result is its ``ObjectInfo``. The other
-    objects of the group have no names. All get new ids.
+    The object that had ``object_id`` in that state is now called ``name``, and the result is its ``ObjectInfo``. The
+    other objects of the group have no names. All get new ids.
     """
 
     name: str
     object_id: int
-    #: From ``StateMachine.reinstatement``.
+    #: The encoded group, as made by ``StateMachine.reinstatement``.
     group: bytes
 
 
@@ -591,7 +596,7 @@ decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
 def decode_batch(value: bytes) -> Batch:
-    """Decode a slot's value. A stop-sign becomes a batch without entries that carries it.
+    """Decode a slot's value. A stop-sign becomes an empty batch whose ``stop_sign`` is ``value``.
 
     A command above ``LARGE_BYTES`` is not copied: it is a read-only memoryview of ``value``.
     """

@@ -26,7 +26,8 @@ class Execute(_JobMessage, tag=1):
     values: list[bytes]
     verdicts: list[Verdict]
     reads: list[Reading]
-    #: Whether never to collect the garbage that exists after this job, because a finalizer in it has crashed or hung.
+    #: Whether to exempt all objects that exist at the end of this job from garbage collection, for good. It is set
+    #: after a finalizer has crashed or hung during a collection.
     keeps_garbage: bool = False
 
 
@@ -46,7 +47,7 @@ class Forked(_JobMessage, tag=4):
     """The response to ``Fork``; ``pid`` is 0 if the system refused."""
 
     pid: int
-    #: Whether a library has started threads, which the copy lacks.
+    #: Whether a library has started threads in the executor. The forked child does not have them.
     has_threads: bool = False
 
 
@@ -57,7 +58,7 @@ class Piece(_JobMessage, tag=5):
 
 
 class Restore(_JobMessage, tag=6):
-    """Restore the pieces sent so far, without loading the objects in ``skip``. The response is ``Executed``."""
+    """Restore the snapshot sent in pieces, without loading the objects in ``skip``. The response is ``Executed``."""
 
     skip: list[int]
 
@@ -75,7 +76,7 @@ class Saved(_JobMessage, tag=8):
     """The response to ``Save``, after its pieces."""
 
     slot: int
-    #: Those faults of the request whose groups were left out.
+    #: The faults from ``Save.faults`` and ``Save.earlier`` whose groups were left out of the snapshot.
     omitted: list[Verdict]
     #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
     faults: list[Verdict]

@@ -22,14 +22,14 @@ _CAUSE_CHARACTERS = 1000
 class Position(NamedTuple):
     """The content of the marker: one execution of a method, or of other user code."""
 
-    #: Grows with each mark, so that one method that hangs can be told from many that are short.
+    #: Counts the calls of ``Marker.mark``. It distinguishes one call that hangs from many short calls of one method.
     step: int
     slot: int
     #: The index of the entry in its slot, or of the read in its job.
     entry: int
     #: 0 if no user code runs.
     object_id: int
-    #: Without an object, this is the name of the read that runs, such as "ListObjects", or empty.
+    #: The method's name. If ``object_id`` is 0: the name of the read that runs, such as "ListObjects", or empty.
     method: str
     kind: FaultKind
     #: Whether the garbage collector has interrupted that code.

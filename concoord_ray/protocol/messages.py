@@ -52,10 +52,10 @@ class Reply(_ServiceMessage, frozen=True, array_like=True, tag=23):
 
 
 class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
-    """Replica to client: this replica does not lead; ``leader`` is the index of the one that may.
+    """Replica to client: this replica does not lead; ``leader`` is the index of the probable leader, if known.
 
-    A replica sends it in answer to a request, and whenever its content changes. ``has_quorum`` is False when this
-    replica reaches no majority of acceptors.
+    A replica sends this message in answer to a request, and whenever one of the two fields changes. ``has_quorum`` is
+    False when this replica knows no leader and reaches no majority of acceptors.
     """
 
     leader: int | None
@@ -74,7 +74,10 @@ class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
 
 
 class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
-    """Leader to client: calls wait behind this slow method; empty if they no longer do. Timeouts then name it."""
+    """Leader to client: calls are waiting behind the slow ``method``, which is empty once they no longer are.
+
+    The client names the method in the errors of calls that time out.
+    """
 
     method: str
 

@@ -1,4 +1,4 @@
-"""The owner of a call, which is its thread or task, and the scope with which that owner ends (Rule R5)."""
+"""Owners, the threads or tasks that make calls, and scopes, the sets of owners that end together (Rule R5)."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
 class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
     """One replica's digests at one slot, sent to the leader.
 
-    Every slot below ``slot`` is applied; ``since`` is the slot of the last report.
+    Every slot below ``slot`` is applied; ``since`` is the ``slot`` of this replica's previous report.
     """
 
     slot: int
@@ -55,7 +55,7 @@ class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field=
 
 
 class Expiry(msgspec.Struct, frozen=True):
-    """A session that has ended because its process died or was silent, and how much it held and waited for."""
+    """A session that ended because its process died or was silent, with its numbers of holdings and parked calls."""
 
     session: int
     process: str

@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import Batch, Verdict, decode_outline, encod
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import header
 
-#: Every pickle of a function, or of a class that is sent by value, has this name.
+#: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
 
 
@@ -38,7 +38,7 @@ class SavedState(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, snapshot: bytes) -> SavedState:
-        """Return the state of a snapshot alone. Raises SnapshotUnusable."""
+        """Return saved state that consists of ``snapshot`` and no log. Raises SnapshotUnusable."""
         return cls(header(snapshot).ensemble, snapshot)
 
     @property
@@ -80,8 +80,8 @@ class SavedState(msgspec.Struct, frozen=True):
     def until(self, wall_ns: int) -> SavedState:
         """Return this state without the slots that were proposed after a wall time. The snapshot stays as it is.
 
-        The verdicts of the dropped slots on earlier slots are kept in one more slot, because the calls that they blame
-        never took effect (Rule R21).
+        A dropped slot may carry a verdict that blames a call in a slot that stays. Such verdicts are appended in one
+        extra slot, because the calls that they blame never took effect (Rule R21).
         """
         batches = list(map(decode_outline, self.values))
         count = next((index for index, batch in enumerate(batches) if batch.wall_ns > wall_ns), len(batches))

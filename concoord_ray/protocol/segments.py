@@ -28,7 +28,7 @@ class Segment(msgspec.Struct, frozen=True, array_like=True):
     ensemble: str
     first_slot: int
     values: tuple[bytes, ...]
-    #: The minor version of the Python (11 of 3.11) that the ensemble has. The values may hold its compiled code.
+    #: The ensemble's minor version of Python, such as 11 for 3.11. The values may contain code compiled for it.
     python: int = sys.version_info.minor
 
     @property

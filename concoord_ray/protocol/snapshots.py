@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import encode_message
 class SnapshotFailed(ConcoordError):
     """A snapshot could not be taken, or an object that is to be upgraded could not be pickled. Nothing has changed.
 
-    ``object_id`` is the object that contains the value, or None if that was not found.
+    ``object_id`` is the object that contains the unpicklable value, or None if no such object was found.
     """
 
     def __init__(self, text: str, object_id: int | None = None, class_name: str = "", path: str = "") -> None:
@@ -54,7 +54,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     extra: bytes = b""
     #: The Python version that took it.
     python: tuple[int, int] = sys.version_info[:2]
-    #: For the first few groups whose data are incomplete, the reason. It names an object.
+    #: Why groups have incomplete data in this snapshot: the first few reasons, each of which names an object.
     gaps: tuple[str, ...] = ()
 
 

@@ -57,8 +57,8 @@ class AcceptorRole(ParticipantOwner):
         self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
         self._commits: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
-        #: With ``storage=``: the task that writes removed files again, and why its last attempt failed. Commits and
-        #: that task exclude each other by the lock.
+        #: With ``storage=``: the task that writes removed files again, and why its last attempt failed. That task and
+        #: each commit hold ``_storage_lock``, so they never run at the same time.
         self._repairing: asyncio.Task[None] | None = None
         self._storage_fault = ""
         self._storage_lock = threading.Lock()
@@ -90,7 +90,7 @@ class AcceptorRole(ParticipantOwner):
         return Meter() if self._commits is None else self._commits.meter
 
     async def save(self, _slot: int) -> None:
-        """At an orderly stop, write the files again if they were removed just now."""
+        """At an orderly stop, check once more whether the files were removed, and if so write them again."""
         self._check_storage()
         if self._repairing is not None:
             await asyncio.wait([self._repairing])
@@ -110,7 +110,7 @@ class AcceptorRole(ParticipantOwner):
             self._storage_fault = ""
 
     def _repair(self, storage: DurableStorage) -> None:
-        """Write removed files again. If that is not possible the acceptor goes on, and its status has the fault."""
+        """Write removed files again. If that fails, the acceptor keeps voting, and its status shows the error."""
         with self._storage_lock:
             try:
                 copy = storage.write_copy()
@@ -135,7 +135,7 @@ class AcceptorRole(ParticipantOwner):
         if self._commits is not None and self._lacks_manifest:
             self._commits.submit(
                 [manifest_of(self.participant.boot, view)], lambda: None
-            )  # Durable before all that follows.
+            )  # No later answer is sent before the manifest is durable.
             self._lacks_manifest = False
         if self._core.view is not None or self._core.join(view):
             self._perform()
@@ -147,7 +147,8 @@ class AcceptorRole(ParticipantOwner):
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         if self._lacks_manifest:
-            return  # A restart might not find such a vote. The sender tries again, and it takes only moments.
+            # Without the manifest, a restart might not find a vote. The manifest is written soon, and senders retry.
+            return
         for message in messages:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
@@ -205,7 +206,7 @@ class _Submission(msgspec.Struct, frozen=True):
     release: Callable[[], None]
 
 
-#: A commit that takes less time is quick.
+#: A commit counts as quick if it takes less than this.
 _QUICK_COMMIT_S = 0.002
 #: After this many quick commits in a row, the next ones run on the event loop.
 _INLINE_AFTER_COMMITS = 16
@@ -333,7 +334,7 @@ def _summary(record: Record) -> str:
 
 
 def manifest_of(boot: Boot, view: View) -> Manifest:
-    """Return what is needed to start the ensemble again from disk; ``view`` is that of epoch 0."""
+    """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
     config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
     return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced, python)
 

@@ -1,7 +1,8 @@
-"""Bring a leader's log and snapshots to the archive. ``archive.writer`` decides; this module makes the requests.
+"""Upload a leader's log and snapshots to the archive.
 
-Requests run in threads, and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at
-once, so that a large snapshot does not hold up the log.
+``archive.writer`` decides what to write, and this module makes the requests to the object storage. They run in threads,
+and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at once, so that a large
+snapshot does not hold up the log.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.transfer import Snapshot
 
-#: The longest time between two deletions of what is past its retention.
+#: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0
 _LOG, _SNAPSHOT, _PRUNING, _TIDYING = "log", "snapshot", "pruning", "tidying"
 
 
 def run_info(boot: Boot) -> RunInfo:
-    """Return how the links of a run name their owner."""
+    """Return the description of this run that each of its links carries as ``owner``."""
     identity = boot.run_id, boot.ensemble, boot.generation, boot.history or boot.ensemble
     return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config))
 
@@ -50,7 +51,7 @@ def _delete_released_data(boot: Boot) -> None:
 
 
 class Archiver:
-    """The archive's side of one replica."""
+    """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
     def __init__(self, participant: Participant, service: Service) -> None:
         boot = participant.boot
@@ -60,7 +61,7 @@ class Archiver:
         self._chain = Chain(boot.config.archive, boot.name)
         self._participant = participant
         self._service = service
-        #: By activity: its task while it is under way, and its error if it has last failed.
+        #: By activity, such as ``_LOG``: the task that is under way, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0
@@ -76,7 +77,7 @@ class Archiver:
         if not (replica.is_leader or writer.is_over):
             writer.follow()
             others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
-            if (leader := next(others, None)) is not None:  # If this replica leads next, the lag goes on from there.
+            if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
                 self._complete_at_ns = wall_ns - int(1e9 * (leader.archive.lag_s if leader.archive else 0))
             self.report = None
         else:
@@ -113,7 +114,10 @@ class Archiver:
         task.add_done_callback(lambda _: self._tasks.get(activity) is task and self._tasks.pop(activity))
 
     async def _request(self, activity: str, *call: Any) -> Any:
-        """Return the result of a blocking call, or the error. No fault of the archive may end the replica."""
+        """Run ``call``, a function and its arguments, in a thread. Return its result, or the exception that it raised.
+
+        The exception is not raised, because no fault of the archive may end the replica.
+        """
         try:
             result = await asyncio.to_thread(*call)
         except Exception as error:
@@ -132,7 +136,10 @@ class Archiver:
         self._ended(await self._request(_LOG, self._chain.append, link, previous, segment), link)
 
     def _ended(self, result: Any, written: ChainLink | None) -> None:
-        """Handle the end of the chain, or the error, that a request has returned."""
+        """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
+
+        ``written`` is the link that the request tried to append, or None if the request only read.
+        """
         writer, now_s = self.writer, time.monotonic()
         if isinstance(result, Exception):
             writer.failed(now_s)

@@ -81,7 +81,7 @@ def gateway_index(node_id: str) -> int:
 
 
 class MembersChanged(Exception):
-    """The ensemble has passed from one cluster to another. All members that a client knew are void."""
+    """The ensemble has passed from one cluster to another. A client must forget all members that it knew."""
 
 
 class Discovery(Protocol):
@@ -98,7 +98,8 @@ class Discovery(Protocol):
     async def registries(self) -> dict[int, tuple[Address, int]]:
         """Return the registries that answer: by index, the current address and incarnation.
 
-        Raises MembersChanged, once, if they belong to another run than those that were last returned.
+        Raises MembersChanged if the registries now belong to another run than at the previous call. The call after that
+        returns the new run's registries.
         """
 
 
@@ -106,13 +107,13 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     """A leader's report about the archive."""
 
     #: The archive has every slot below ``next_slot``, and a snapshot of those below ``snapshot_slot``.
-    #: ``next_slot`` is -1 while it has no state, or that is unknown.
+    #: ``next_slot`` is -1 while the archive has no state, or while the leader does not know what the archive has.
     next_slot: int
     snapshot_slot: int
     snapshot_bytes: int
-    #: For how long it has lacked something that was executed; 0 if it lacks nothing.
+    #: For how long the archive has lacked an executed slot; 0 if it has them all.
     lag_s: float
-    #: Whether this leader has written to it.
+    #: Whether this leader has written to the archive.
     has_written: bool
     #: Why the last request has failed; else empty.
     error: str = ""
@@ -134,7 +135,7 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_over(self) -> bool:
-        """Whether the run has nothing left to do."""
+        """Whether the run writes nothing more to the archive, because it has written its release or was fenced."""
         return self.is_released or bool(self.fenced)
 
 
@@ -158,7 +159,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     load: ExecutorLoad | None = None
     #: Replicas: the effects of every slot below this one are on disk.
     durable_slot: int = 0
-    #: Replicas: the fault at which their executor waits; else empty.
+    #: Replicas: the fault in user code at which their executor waits for a verdict or a snapshot; else empty.
     stopped: str = ""
     #: Replicas: the quarantined objects. Reports to the registries leave this field empty.
     quarantined: tuple[Quarantine, ...] = ()
@@ -172,7 +173,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     dropped_below: int = 0
     #: Why the member's files are missing, or without ``storage=`` cannot be written. Empty while they are in order.
     data_fault: str = ""
-    #: Only of a leader with an archive.
+    #: Replicas with an archive: set by the leader, and by a replica that knows that the run is over; else None.
     archive: ArchiveReport | None = None
 
 
@@ -245,7 +246,10 @@ class DirectoryCache:
         self._known_at_s: dict[Member, float] = {}
 
     def told(self, registry: Member, told: Directory, now_s: float, is_linked: Callable[[Member], bool]) -> None:
-        """Merge a registry's push. ``is_linked`` says whether a member is connected to us."""
+        """Merge the directory ``told``, which ``registry`` has pushed, into ``directory``.
+
+        ``is_linked`` says whether a member is connected to this process.
+        """
         self._push_periods = {
             other: report
             for other, report in self._push_periods.items()

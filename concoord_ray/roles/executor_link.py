@@ -118,14 +118,14 @@ class ExecutorLink:
         return memory_use(self.pid)
 
     def is_stopped(self) -> bool:
-        """Return whether a signal or a debugger has stopped the process. Only Linux tells."""
+        """Return whether a signal or a debugger has stopped the process. Always False except on Linux."""
         try:
             return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1] in (b"T", b"t")
         except OSError:
             return False
 
     def cause_of_death(self) -> str:
-        """Return how user code has ended the process, for ``Verdict.cause``."""
+        """Return a text for ``Verdict.cause`` that says how the process died, from its crash report if there is one."""
         found = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
         if found is None:
             return "ended its process (it exited, was killed, or ran out of memory)"

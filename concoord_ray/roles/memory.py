@@ -19,7 +19,7 @@ _HARMLESS_BYTES = 128 << 20
 #: No user code is stopped while the node has this much memory left. Several executors together cannot allocate this
 #: much between two measurements.
 _PLENTY_BYTES = 2 << 30
-#: If less than this was left before the code ran, then the code is not what has filled the node.
+#: User code is not blamed if the node has had less than this left at every measurement: it was nearly full already.
 _SCARCE_BYTES = 512 << 20
 #: A snapshot takes up to this multiple of the state's size: one copy where it is pickled, and one in the replica.
 _SNAPSHOT_FACTOR = 2
@@ -57,9 +57,10 @@ class MemoryUse(NamedTuple):
 class MemoryGrowth:
     """The memory that one execution of a method, or of other user code, has taken so far.
 
-    The code has taken too much once it has taken more than is left. This rule needs no count of the replicas on the
-    node, which all run the same method: one replica is stopped at half of the memory that was left, and three are
-    stopped at a quarter each. The rest is the margin by which the supervisor is ahead of Ray.
+    The code has taken too much once it has allocated more than is still left on the node. This rule works for any
+    number of replicas on the node, which all run the same method. A single replica is stopped at half of the memory
+    that was left at first, and three are stopped at a quarter each. The remaining memory is the safety margin that lets
+    the supervisor act before Ray does.
     """
 
     def __init__(self, first: MemoryUse, *, is_pickling: bool) -> None:
@@ -98,8 +99,8 @@ def _process_bytes(pid: int) -> int:
 def left_bytes() -> int:
     """Return how much memory is left below the threshold of Ray's monitor, computed as Ray does.
 
-    Ray looks at the container if that has a limit, and otherwise at the machine. Workers inherit its settings as
-    environment variables.
+    Ray measures the container if that has a memory limit, and otherwise the machine. The monitor's settings are read
+    from environment variables, which Ray's workers inherit.
     """
     machine = _read(f"{_PROC}/meminfo")
     total_bytes = _sum_of("MemTotal:", machine) << 10
@@ -117,7 +118,7 @@ def left_bytes() -> int:
 
 
 def _read(path: str) -> str:
-    """Read a small file of the kernel. This happens at each tick, so it avoids the cost of a text file."""
+    """Read a small file in /proc or /sys. This runs at each tick, so it uses ``os.read``: ``open`` costs more."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         return os.read(descriptor, _FILE_BYTES).decode(errors="replace")

@@ -1,7 +1,7 @@
 """Define the metrics and events of an ensemble. ``cluster.monitoring`` hands them to Ray.
 
-Ray takes microseconds to record a value. So a role only counts in a ``Meter``, which is emptied once a second. No label
-has a value that users choose, except the ensemble's name.
+Ray takes microseconds to record a value. So a role records its values in a ``Meter``, which is exported to Ray and
+emptied once a second. No label has a value that users choose, except the ensemble's name.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ QUARANTINED = Metric("quarantined_objects", "Objects in quarantine.")
 
 
 class Meter:
-    """One member's measurements since the last export. Gauges and counts are by metric and label value."""
+    """One member's measurements since the last export. ``gauges`` and ``counts`` are keyed by (metric, label value)."""
 
     def __init__(self, *counters: Metric) -> None:
         """The ``counters`` are exported even while they are zero, so that Prometheus sees their first increase."""

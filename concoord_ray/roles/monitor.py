@@ -1,6 +1,6 @@
 """Observe a replica: measure its metrics, and log its events and slots. Nothing here changes what the replica does.
 
-Every replica executes every slot, so only the leader counts and logs what happens in one.
+Every replica executes every slot, so only the leader counts and logs what happens in a slot, to avoid duplicates.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ReplicaMonitor:
         self._quarantined: Sequence[Quarantine] = ()
         self._view: View | None = None
         self._last_leader: Member | None = None
-        #: Stays True while a leader runs phase 1 of the view that it has changed to.
+        #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
         self._leads = False
 
     def sent(self, messages: list[ToClient]) -> None:
@@ -77,7 +77,7 @@ class ReplicaMonitor:
             _log_slots(service.replica, service.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
         is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
-        # Adopted slots are an earlier leader's, and may be old ones that are replayed after a restart.
+        # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
         if not self._leads or applied.next_slot <= service.replica.leader.adopted_below:
             return
         observed = self._meter.observed
@@ -174,7 +174,7 @@ def _view_change(old: View, new: View) -> str:
 
 
 def _log_slots(replica: Replica, first_slot: int, next_slot: int) -> None:
-    """Log a line for each of these executed slots, except those that a snapshot has replaced."""
+    """Log a line for each slot from ``first_slot`` to before ``next_slot``, unless a snapshot has replaced it."""
     for slot in range(max(first_slot, replica.learner.first_slot), next_slot):
         if (value := replica.learner.value_of(slot)) is not None:
             entries = decode_batch(value).entries

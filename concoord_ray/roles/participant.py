@@ -47,16 +47,16 @@ logger = logging.getLogger(__name__)
 EXIT_BROKEN = 70
 #: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
 AWAY_TICKS = 5
-#: Interval of a member's reports to the registries, and of its search for registries that are not connected.
+#: How often a member reports to the registries, and looks for the registries that are not connected.
 _REPORT_INTERVAL_S = 0.5
-#: A registry or member that has been silent for so long is replaced by another process with the same index, even if
-#: its connection is open. Its process or its node may be paused.
+#: Once a member has been silent for this long, another process with the same index may replace it, even if its
+#: connection is still open. The silent member's process or node may be paused.
 SILENT_AFTER_S = 2.5
 #: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
 #: registry.
 _FORGET_AFTER_S = 60.0
 _REGISTRY = Role.REGISTRY
-#: Interval of checks whether a data directory was released.
+#: How often to check whether another process has unlocked a data directory.
 _LOOK_EVERY_S = 1.0
 
 
@@ -194,7 +194,10 @@ class Participant(LinksOwner):
 
     @property
     def listed(self) -> Directory:
-        """The directory as a registry has just pushed it, without members that are gone. Empty if none has."""
+        """The last directory that a registry has pushed; empty if there was no push within ``SILENT_AFTER_S``.
+
+        Unlike ``directory``, it does not include members that the registry no longer lists.
+        """
         pushed_at_s, directory = self._last_push
         return directory if time.monotonic() - pushed_at_s < SILENT_AFTER_S else Directory(())
 
@@ -221,8 +224,8 @@ class Participant(LinksOwner):
     def end(self, error: BaseException) -> None:
         """End the process after an error that the role must not survive; Ray restarts it.
 
-        A disk fault will persist for a while. Then the role leaves the ensemble at once, which others see, but the
-        process ends only after ``disk_retry_s``, to limit the rate of restarts.
+        After a ``StorageError`` the role closes its connections at once, so that the others see it leave. But the
+        process ends only after ``disk_retry_s``, to limit the rate of restarts, since a disk fault lasts for a while.
         """
         if not isinstance(error, StorageError):
             exit_broken(self.me, error)
@@ -276,7 +279,7 @@ class Participant(LinksOwner):
             self.links.send(registry, report)
 
     def aim(self, role: Role, members: Iterable[Member]) -> None:
-        """Keep connections to these members of a role, and to no others, at their last known addresses."""
+        """Stay connected to ``members``, at their last known addresses, and to no other member of ``role``."""
         known = self.links.targets(role)
         targets = []
         for member in members:
@@ -415,7 +418,7 @@ def exit_broken(member: Member, error: BaseException) -> NoReturn:
 #: A value above this size is large.
 _LARGE_BYTES = 64 << 10
 _WITH_VALUES = frozenset((P1b, P2a, Decisions))
-#: A large value is sent again this many retransmission intervals after the last copy has left.
+#: A large value is not sent again until this many retransmission intervals after its last copy has left the process.
 _PATIENCE = 8
 
 
@@ -457,11 +460,11 @@ class _LargeMessage(NamedTuple):
 
     @property
     def wanted(self) -> _SlotKey:
-        """The key of the message's first slot. If a message in flight has this slot, this message is not sent."""
+        """The key of this message's first slot. The message is not sent while another with that key is in flight."""
         return self.kind, self.ballot, self.first
 
     def slots(self) -> Iterator[_SlotKey]:
-        """Return all slots of the message."""
+        """Return the key of each slot in the message."""
         return ((self.kind, self.ballot, slot) for slot in range(self.first, self.last + 1))
 
 
@@ -480,10 +483,10 @@ class _PeerQueue:
     __slots__ = ("_in_flight", "_left", "_waiting")
 
     def __init__(self) -> None:
-        #: Messages that wait in this process, then messages that have left it, both in the order of sending.
+        #: The messages that are still queued in this process, and those that have left it, both in the order sent.
         self._waiting: deque[_InFlight] = deque()
         self._left: deque[_InFlight] = deque()
-        #: The last message that has each slot.
+        #: For each slot, the last message that was sent with it.
         self._in_flight: dict[_SlotKey, _InFlight] = {}
 
     def add(self, sent: _InFlight) -> None:
@@ -524,7 +527,7 @@ class PeerSender:
         self._queues: dict[Member, _PeerQueue] = {}
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
-        """Send messages, except large ones to members without room, or with a copy in flight."""
+        """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
         links, is_alone = self._links, len(sends) == 1
         for send in sends:
             message = send.message
@@ -557,7 +560,7 @@ class PeerSender:
 
 
 def _large_message(message: Message) -> _LargeMessage | None:
-    """Return the slots of a message if it is large, else None."""
+    """Return the kind, ballot and slots of a message whose values exceed ``_LARGE_BYTES``, else None."""
     if type(message) is P2a:
         if len(message.value) > _LARGE_BYTES:
             return _LargeMessage(P2a, message.ballot, message.slot, message.slot)

@@ -4,8 +4,8 @@ Ray declares unreachable machines dead, and restarts their members elsewhere, wh
 two processes may report with the same index. The registry keeps listing the process that it already knows until that
 process falls silent, so that the directory does not alternate between the two.
 
-Ray may have replaced the registry itself in this way. So the registry regularly asks Ray who has its index, and exits
-if that is another process. The replacement gets all the reports too.
+Ray may have replaced the registry itself in this way. So the registry regularly asks Ray which process is the registry
+with its index, and exits if that is another process. Nothing is lost, since members report to the replacement too.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)
 
-#: Interval of pushing the directory without a change, as a sign of life.
+#: How often the directory is pushed even if it has not changed, as a sign of life.
 _PUSH_INTERVAL_S = 1.0
-#: Interval of asking Ray for another registry at this index.
+#: How often to check whether Ray has started another registry with this index.
 _ASK_INTERVAL_S = 5.0
 
 
@@ -107,7 +107,7 @@ class RegistryRole(ParticipantOwner):
         return Directory(tuple(self._members.values()))
 
     def _push_soon(self) -> None:
-        """Push at the end of the loop's turn: one push for a burst of reports."""
+        """Push the directory at the end of the event loop's turn, so that a burst of reports causes only one push."""
         if not self._is_pushing:
             self._is_pushing = True
             asyncio.get_running_loop().call_soon(self.participant.fail_stop.step, self._push)

@@ -2,7 +2,8 @@
 
 The slots run in an executor process under a replica's own ``Supervisor``, so the rules R20 to R24 hold as they did when
 the slots first ran. There is no leader to judge a fault that the log has no verdict for, such as a missing library. So
-the replay adds that verdict itself, after the last slot: the object is quarantined, and its calls are kept (Rule R22).
+the replay adds that verdict itself, after the last slot: the object is quarantined, and its skipped calls are stored
+until it is resumed or upgraded (Rule R22).
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ _TICK_INTERVAL_S = 0.02
 
 
 async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] = lambda _: None) -> bytes:
-    """Return a snapshot with the effects of all slots of ``saved``. It is of the same ensemble as ``saved``.
+    """Return a snapshot with the effects of all slots of ``saved``, and with the same ensemble id.
 
     ``boot`` gives the settings if ``saved`` has none. ``replayed`` is called with the number of slots executed so far.
-    Raises SnapshotUnusable or SnapshotFailed if no object is to blame; faults of objects only quarantine them.
+    A fault in an object only quarantines that object. Any other fault raises SnapshotUnusable or SnapshotFailed.
     Raises ConfigurationError if the log is for another Python.
     """
     saved.check_python()
@@ -57,7 +58,7 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 
 
 class _Replay:
-    """Takes the place of the replica and of its leader for one supervisor."""
+    """Drives one ``Supervisor`` through saved state. It passes on slots as a replica does, and adds verdicts."""
 
     def __init__(self, boot: Boot, saved: SavedState) -> None:
         self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
@@ -65,7 +66,7 @@ class _Replay:
         self.supervisor = Supervisor(boot, self._executed, self.fail_stop)
         self.applied_slot = -1
         self._saved = saved
-        #: The end of the log, with the verdicts that this replay has added.
+        #: The slot after the end of the log, counting the slots that this replay has added for its verdicts.
         self._next_slot = saved.next_slot
         self._is_saving = False
 
@@ -87,7 +88,10 @@ class _Replay:
             supervisor.take_snapshot(self._taken)
 
     def _with_kept_calls(self, fault: Verdict) -> Verdict:
-        """Return the verdict on a fault. Any saved call may have been answered, so those that it skips are kept."""
+        """Return the verdict for ``fault``. The calls that it skips are kept, as any saved call may have been answered.
+
+        ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.
+        """
         saved = self._saved
         if fault.slot >= saved.next_slot:
             return fault

@@ -85,11 +85,11 @@ class ReplicaRole(ParticipantOwner):
         self._held: list[Decided] = []
         self._ticked_at_s = 0.0
         self._is_taking_snapshot = False
-        #: Whether the ensemble is being stopped, so that clients are neither heard nor answered.
+        #: Whether the ensemble is being stopped, so that clients' messages are ignored and no replies are sent.
         self._is_ending = False
         #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
-        #: After a failed snapshot, the next attempt waits until then: the state must change first, as by a verdict.
+        #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a verdict.
         self._snapshot_not_before_s = 0.0
         #: All verdicts that were executed are below this slot.
         self._verdict_slot = 0
@@ -155,7 +155,7 @@ class ReplicaRole(ParticipantOwner):
         return 0 if self._service is None else self._service.applied_slot
 
     async def save(self, slot: int) -> None:
-        """At an orderly stop, bring every slot below this one to the disk: as log, and if possible as a snapshot."""
+        """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot."""
         service, store = self._service, self._snapshot_store
         if service is None or self._supervisor is None:
             return
@@ -181,7 +181,7 @@ class ReplicaRole(ParticipantOwner):
             self._service.end(time.monotonic())
 
     def archive_snapshot(self, slot: int) -> None:
-        """Have the archive get a snapshot with every slot below this one, if this replica leads."""
+        """Ask for a snapshot that covers every slot below ``slot`` to be uploaded, if this replica leads."""
         if self._archiver is not None:
             self._archiver.writer.wanted_slot = max(slot, self._archiver.writer.wanted_slot)
 
@@ -236,7 +236,7 @@ class ReplicaRole(ParticipantOwner):
     def disconnected(self, member: Member) -> None:
         """Check the timeouts at once, because a closed connection makes the peer suspect.
 
-        After a pause of this process the check waits until the messages that came meanwhile are received.
+        If this process has just been paused, the next tick does the check, after the pending messages are received.
         """
         self._peer_sender.disconnected(member)
         if self._service is not None and not self.participant.links.is_linked(member):
@@ -328,8 +328,9 @@ class ReplicaRole(ParticipantOwner):
     def _displace(self, service: Service, listed: Member) -> None:
         """Become passive while the directory names another process at this index; become active again when it does not.
 
-        A passive replica gives up leadership and does not tick. Without ticks it could not step down later, so it must
-        not become leader either: elections begin and go on only by ticks.
+        ``listed`` is the replica that the directory names. A passive replica gives up leadership and does not tick.
+        It must not become leader again, because without ticks it could not step down. Nor can it become leader, because
+        only ticks start and advance an election.
         """
         was_displaced, self._is_displaced = self._is_displaced, listed != self.participant.me
         if self._is_displaced and not was_displaced:
@@ -371,7 +372,7 @@ class ReplicaRole(ParticipantOwner):
             self._announce_changes(replica)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
-        """Return the decisions that may be executed now, and keep the rest for later.
+        """Return the decisions that may be executed now, and queue the rest in ``_held``.
 
         A new leader executes nothing until it has learned all slots of earlier leaders, which may contain verdicts.
         """
@@ -470,7 +471,8 @@ class ReplicaRole(ParticipantOwner):
 
     def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
         self._is_taking_snapshot = False
-        if self._service is not None and self._service.state.is_wrong:  # Requests wait for the right state.
+        if self._service is not None and self._service.state.is_wrong:
+            # Drop this snapshot. Calls of ``snapshot`` keep waiting, for one of the right state.
             self._perform()
             return
         if isinstance(taken, SnapshotFailed):
@@ -551,7 +553,7 @@ class SnapshotStore:
         #: With ``storage=``, the log files, once the first view is decided.
         self._log: StoredLog | None = None
         self._fail_stop = fail_stop
-        #: The disk's tasks, done one at a time, in order.
+        #: The tasks that use the disk. ``_disk_lock`` runs those for snapshots one at a time, in order.
         self._tasks: set[asyncio.Task[None]] = set()
         self._disk_lock = asyncio.Lock()
         self._discards = 0
@@ -563,13 +565,13 @@ class SnapshotStore:
 
     @property
     def fault(self) -> str:
-        """The error that keeps the state from being on disk, while the replica goes on. Otherwise empty."""
+        """Why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
         if isinstance(self._files, ScratchSnapshots):
             return self._files.fault
         return "" if self._log is None else self._log.fault
 
     def logged(self, decisions: Sequence[Decided]) -> None:
-        """Record decided slots, in order."""
+        """Count decided slots towards the next snapshot, and queue them for the log files. Pass them in order."""
         for decided in decisions:
             self.schedule.logged(1, len(decided.value))
         if self._log is not None:
@@ -580,7 +582,7 @@ class SnapshotStore:
         return not self._lacks_directory() and self.schedule.is_due(replica)
 
     def has(self, slot: int) -> bool:
-        """Return whether the disk has a snapshot with every slot below this one."""
+        """Return whether the disk has a snapshot that covers every slot below ``slot``."""
         return self.schedule.durable_slot >= slot and not self.schedule.is_missing and not self._disk_lock.locked()
 
     def _lacks_directory(self) -> bool:
@@ -691,11 +693,11 @@ class SnapshotStore:
 class Replies:
     """Per-client send queues with back-pressure.
 
-    If a client does not read, its answers wait here, and no other client waits. ``crowded`` is called when a client
-    stops reading, ``has_room`` when it goes on. The number of answers is bounded: the executor bounds unacknowledged
-    answers of commands, and no more reads are executed until the client has read its answers
-    (``serving.service.Readings``). When its connection closes, its queue is dropped: the client sends its calls again
-    over a new connection.
+    If a client's connection is full, the replies to that client are queued here, and no other client waits. ``crowded``
+    is called when such a queue begins, and ``has_room`` when it is empty again. Each queue is bounded: the executor
+    limits a session's unacknowledged replies to commands, and the client's reads are not executed while it has a queue
+    (``serving.service.Readings``). When a client's connection closes, its queue is dropped, and the client sends its
+    calls again over a new connection.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """The slow log: how busy a replica's executor is, and which methods take its time.
 
-An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, which
-would cost each of them. Instead the supervisor looks at the executor's marker at every tick, as a sampling profiler
-does. So times are exact to about one tick.
+An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, because
+that would slow down each of them. Instead the supervisor reads the executor's marker at every tick, as a sampling
+profiler does. So times are exact to about one tick.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LISTED = 5
 _LEAST_SHARE = 0.01
 #: A method is reported once its slow calls add up to this time. A busy node makes any single call slow now and then.
 _REPORT_FROM_S = 1.0
-#: A slow method is still said to be in the way for this long after it has returned.
+#: ``SlowLog.in_the_way`` still names a slow method for this long after the method has returned.
 _IN_THE_WAY_S = 1.0
 
 ADVICE = (
@@ -38,7 +38,7 @@ class _Period:
     length_s: float = 0.0
     busy_s: float = 0.0
     times_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
-    #: The time of slow calls only, and the longest of them.
+    #: By method: the total time of its slow calls, and the duration of the longest one.
     slow_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     longest_s: dict[str, float] = field(default_factory=dict)
     reported: set[str] = field(default_factory=set)
@@ -60,9 +60,10 @@ class SlowLog:
         self._lines: deque[str] = deque(maxlen=_LISTED)
 
     def sample(self, at: Position | None, running_s: float, passed_s: float) -> None:
-        """Record a tick, ``passed_s`` after the last. ``at`` is None if the executor is idle.
+        """Record what the executor is running at one tick.
 
-        ``running_s`` is the time since a tick first saw the executor at that position.
+        ``at`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first saw the
+        executor at ``at``, and ``passed_s`` is the time since the previous tick.
         """
         if self._periods[-1].length_s >= _PERIOD_S:
             self._periods.append(_Period())
@@ -83,7 +84,7 @@ class SlowLog:
             self.in_the_way = ""
 
     def take_lines(self) -> list[str]:
-        """Return the new lines for the log. A method gets at most one in about half a minute."""
+        """Return and clear the new warnings about slow methods. Each method gets at most one in about half a minute."""
         return [self._lines.popleft() for _ in range(len(self._lines))]
 
     def load(self) -> ExecutorLoad:
@@ -121,5 +122,5 @@ class SlowLog:
 
 
 def _name_of(at: Position) -> str:
-    """Return "Class.method". Marks such as "migrate" and "__del__" have no class, and get the object's id instead."""
+    """Return "Class.method". For a name without a class, such as "migrate" or "__del__", return "NAME of object ID"."""
     return at.method if "." in at.method else f"{at.method} of object {at.object_id}"

@@ -29,11 +29,11 @@ _SEGMENT_BYTES = 4 << 20
 class StoredLog:
     """The log files of one replica. Its methods run on the loop, which never waits for the disk.
 
-    Whenever the files cannot continue without a gap, a snapshot becomes due, from which they begin again.
+    If the logged slots would have a gap, a snapshot is requested that covers the gap. The log continues from there.
     """
 
     def __init__(self, boot: Boot, snapshots: SnapshotFiles, schedule: SnapshotSchedule) -> None:
-        #: Why the directory, which was removed, cannot be made again. Otherwise empty.
+        #: The error if the directory was removed and cannot be created again. Otherwise empty.
         self.fault = ""
         self._ensemble = boot.ensemble
         self._most_bytes = boot.config.max_log_bytes
@@ -48,7 +48,7 @@ class StoredLog:
         self._dropped_at_slot = 0
 
     def resume(self, snapshot_slot: int) -> None:
-        """Find where the files end. This blocks; call it once, on a thread, before anything else."""
+        """Find the slot at which the log files end. This blocks; call it once, on a thread, before any other method."""
         self._next_slot = self._files.resume(snapshot_slot)
 
     def add(self, decisions: Sequence[Decided]) -> None:
@@ -56,7 +56,7 @@ class StoredLog:
         for decided in decisions:
             if decided.slot < self._next_slot:
                 continue
-            if decided.slot > self._next_slot or self._waiting_bytes > self._most_bytes:  # Or the disk is too slow.
+            if decided.slot > self._next_slot or self._waiting_bytes > self._most_bytes:  # A gap, or a slow disk.
                 self._waiting, self._waiting_bytes = [], 0
                 self._schedule.want(decided.slot)
             self._waiting.append(decided)
@@ -80,7 +80,7 @@ class StoredLog:
                 self._schedule.want(first_slot)
 
     def _write(self, waiting: list[Decided], durable_slot: int, *, must_sync: bool) -> bool:
-        """Do the work of ``write`` on a thread. Return whether files were missing, so that a snapshot is needed."""
+        """Do the work of ``write`` on a thread. Return whether a snapshot is needed to replace removed files."""
         was_removed = bool(self.fault) or not (self._snapshots.is_intact and self._files.is_intact)
         if was_removed and not self._make_again():
             return False
@@ -100,7 +100,10 @@ class StoredLog:
         return was_removed
 
     def _make_again(self) -> bool:
-        """Make the directory again. If that fails the replica goes on, since its memory may have the last copy."""
+        """Create the removed directory again, and return whether that succeeded.
+
+        A failure does not end the replica, because its memory may have the last copy of the state.
+        """
         directory = self._snapshots.directory
         try:
             self._snapshots.claim_again()

@@ -1,12 +1,12 @@
 """Run a replica's executor in a child process, and roll it back when user code crashes or hangs (Rules R20 to R23).
 
-Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory until that changes.
+Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory copy-on-write.
 The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
 replays that log, up to the slot at fault. There it waits for a verdict in the log, or for another replica's snapshot.
 So the rollback itself needs no snapshot, no disk and no other replica. Code that takes too much memory
 (``roles.memory``) is killed, and then treated like code that has crashed.
 
-Snapshots are taken by a further copy, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
+Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
 """
 
 from __future__ import annotations
@@ -61,9 +61,10 @@ _LONGEST_TICK_S = 0.5
 #: The minimum timeout while the executor runs no user code. A thread that user code has started may block the process
 #: even then.
 _OWN_TIMEOUT_S = 30.0
-#: The replica gives up after so many deaths in one slot that no user code is to blame for.
+#: The replica gives up if its executor dies this many times in a row without progress, and no user code is to blame.
 _UNEXPLAINED_DEATHS = 8
-#: The warning that the executor has ended waits this long. When Ray stops a replica, it kills the executor first.
+#: The warning that the executor has ended is delayed by this long. When Ray stops a replica, it kills the executor
+#: first, and that needs no warning.
 _WARN_AFTER_S = 1.0
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
@@ -79,7 +80,8 @@ class _Watchdog:
         self._timeout_s = timeout_s
         self._last_death: tuple[int, int] | None = None
         self._is_hung = False
-        #: Whether the garbage collector has been running for the second half of the timeout, so that it is what hangs.
+        #: Whether the garbage collector has been running since the first half of the timeout. If so, a hang is in the
+        #: collector, and not in the method.
         self._was_collecting = False
         #: The memory that the code at ``position`` has taken, and the cause for a verdict if that is too much.
         self._growth: MemoryGrowth | None = None
@@ -106,10 +108,12 @@ class _Watchdog:
     def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
         """Return the verdict on the user code in a process that has died or must stop, or None to retry its work.
 
-        A single death proves nothing, since a busy process that somebody kills is always running some method. A death
-        in the garbage collector proves nothing either, if the collector may start by itself (``may_collect``): the
-        garbage may belong to any object. Code that has taken too much memory gets a second attempt too, since another
-        process may have taken the rest of the memory for a moment.
+        A hang is blamed at once, but a death only if it repeats in the same slot and object. A single death proves
+        nothing, since a busy process that somebody kills is always running some method. Code that has taken too much
+        memory gets a second attempt too, since another process may have taken the rest of the memory for a moment.
+
+        ``may_collect`` says that the garbage collector may start by itself. A death or hang in the collector is then
+        not blamed on the running method, because the garbage may belong to any object.
         """
         is_hung, excess = self._is_hung, self._excess
         at = self.position if excess and self.position else process.position()
@@ -128,7 +132,7 @@ class _Watchdog:
 
 
 class _Snapshots:
-    """Takes one snapshot at a time, each in a copy of the executor that ends afterwards."""
+    """Takes one snapshot at a time, each in a fork of the executor that is killed afterwards."""
 
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
@@ -136,7 +140,7 @@ class _Snapshots:
         self.process: ExecutorLink | None = None
         self.watchdog = _Watchdog(timeout_s)
         self._data = ChunkedBytes()
-        #: The crashes and hangs of the attempts at this snapshot, and of earlier snapshots (``Save``).
+        #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[Verdict] = []
         self._earlier: list[Verdict] = []
 
@@ -201,11 +205,12 @@ class Supervisor:
         self._snapshots = _Snapshots(boot.config.method_timeout_s)
         self._ticked_at_s = time.monotonic()
         self._reads: list[Reading] = []
-        #: The values from the standby's slot on, and the verdicts on them.
+        #: The decided values from ``_standby_slot`` on, and the verdicts that apply to those slots.
         self._log: list[bytes] = []
         self._verdicts: list[Verdict] = []
         self._standby_slot = 0
-        #: The executor's next slot. It is below ``_reported_slot`` during a replay.
+        #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
+        #: ``_next_slot`` is the lower one.
         self._next_slot = self._reported_slot = 0
         #: The snapshot that is being restored, and the objects that have made earlier attempts crash or hang.
         self._restoring: ChunkedBytes | None = None
@@ -227,7 +232,7 @@ class Supervisor:
         self._reloading: _Snapshots | None = None
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
-        #: The executor's unanswered request: a job, the copy that it forks, or the snapshot that it restores.
+        #: What the executor is working on: a job, a fork (the link to the new process), or a snapshot to restore.
         self._pending: Execute | ExecutorLink | ChunkedBytes | None = None
 
     # Called by the role.
@@ -254,7 +259,7 @@ class Supervisor:
         self._advance()
 
     def take_snapshot(self, taken: Taken) -> None:
-        """Take a snapshot that has at least the slots reported so far."""
+        """Take a snapshot that covers at least the slots passed to ``done`` so far, and call ``taken`` with it."""
         self._snapshots.taken = taken
         self._advance()
 
@@ -295,7 +300,8 @@ class Supervisor:
     def _slot_of(self, at: Position) -> int | None:
         """Return the slot that another replica must have executed to be past the executor's position.
 
-        Returns None for a read that is still running. No other replica runs it, and it would hold up the next leader.
+        Returns None for a read that is still running, because a change of leader would not help: no other replica runs
+        that read now, and it would hold up the next leader too.
         """
         if at.object_id and at.slot != OUTSIDE_LOG:
             return max(at.slot, self._reported_slot)
@@ -370,7 +376,7 @@ class Supervisor:
         return Execute(values, self._verdicts, reads, self._keeps_garbage) if values or reads else None
 
     def _receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
-        """Handle a response; None if the process has died or hangs."""
+        """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
         if type(response) is Executed:
             self._executed(response)
         elif process is self._snapshots.process:
@@ -460,9 +466,10 @@ class Supervisor:
         self._roll_back()
 
     def _obey(self, verdict: Verdict) -> None:
-        """Have a verdict applied at the slot of its fault, rolling back to that slot if necessary.
+        """Make the executor apply ``verdict`` at ``verdict.slot``. Roll back if it has already begun that slot.
 
-        If even the standby is past that slot, the executor will report the verdict as late (Rule R23).
+        If even the standby is past that slot, no rollback is possible, and the executor will report the verdict as late
+        (Rule R23).
         """
         fault = self.fault
         if verdict.slot < self._standby_slot:
@@ -479,7 +486,7 @@ class Supervisor:
         self._reported_slot = min(self._reported_slot, verdict.slot)
 
     def _roll_back(self) -> None:
-        """Replace the executor by its standby, or by a new process while there is no state to lose."""
+        """Replace the executor by its standby. If there is none, start a new process, unless that would lose state."""
         if self._standby is not None:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None

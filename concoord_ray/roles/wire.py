@@ -135,7 +135,7 @@ def _with_value(message: WireMessage, value: bytes) -> WireMessage:
 
 
 _To = TypeVar("_To")
-#: The size of a ``Burst``, and an upper bound for what each message in it takes besides its command or payload.
+#: The maximum size of a ``Burst``, and an upper bound for the size of a message without its command or payload.
 _BURST_BYTES = 16 << 10
 _MESSAGE_BYTES = 32
 

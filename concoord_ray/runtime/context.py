@@ -30,7 +30,7 @@ class CallContext:
     __slots__ = ("_caller", "_owner", "argument_bytes", "effects", "may_wait", "method", "object_id", "seq", "session")
 
     def __init__(self, effects: Effects, session: int, seq: int, caller: str, object_id: int) -> None:
-        """``caller`` is the name of the call's owner."""
+        """Create the context. ``caller`` identifies the calling thread or task, and becomes ``Owner.name``."""
         self.effects = effects
         self.session = session
         self.seq = seq
@@ -40,8 +40,8 @@ class CallContext:
         self.method = ""
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method is marked as blocking, so that cancelling the call can undo it. If it is not, an item that
-        #: the method has put into a queue stays there when the call is cancelled.
+        #: Whether the method is marked as blocking and has no ``@when`` guard. If True, cancelling the call removes the
+        #: items that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
 
     @property
@@ -62,8 +62,8 @@ class CallContext:
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
 
-        The code starts with fresh context variables, such as the precision of ``decimal``. These belong to a thread and
-        are not in snapshots, so a restored replica would otherwise compute with another precision.
+        The code starts with fresh context variables, such as the precision of ``decimal``. Context variables are not in
+        snapshots. If they lasted from call to call, a restored replica could compute with another precision.
         """
         _current.append(self)
         try:
@@ -200,9 +200,9 @@ class Primitive:
         """Handle a waiter that left the queue because its call was cancelled or its session ended."""
 
     def _would_hold(self, waiter: Waiter) -> bool:
-        """Return whether a waiter waits for something that its owner then holds, such as a lock.
+        """Return whether the waiter's call waits to acquire something that must be released later, such as a lock.
 
-        The end of a Ray task cancels such a call of the task. Its other calls go on waiting.
+        When a Ray task ends, its calls for which this is True are cancelled. The task's other calls go on waiting.
         """
         return False
 
@@ -212,7 +212,7 @@ class Primitive:
     def _losing(self, scope: Scope) -> None:
         """Answer the calls, such as ``Lock.lost``, that wait for this scope to lose a grant.
 
-        The scope is about to end. Its own calls are still parked.
+        This hook runs just before the scope ends, when the scope's own waiting calls have not been cancelled yet.
         """
 
     def _release_scope(self, scope: Scope) -> None:
@@ -325,7 +325,7 @@ class Effects(Protocol):
         """Prevent an alarm from ringing."""
 
     def parked(self, waiter: Waiter) -> None:
-        """Record that the current call waits from now on."""
+        """Record that the current call is now parked, as ``waiter``."""
 
     def waits(self, waiter: Waiter) -> bool:
         """Return whether ``waiter`` is the real record of a parked call, and not a copy made with ``pickle``."""
@@ -352,10 +352,10 @@ class Effects(Protocol):
         """Return the description of a session's process."""
 
     def is_deleted(self, object_id: int, instance: Any) -> bool:
-        """Return whether an instance is a deleted replicated object of the group of ``object_id``."""
+        """Return whether ``instance`` was a replicated object in ``object_id``'s group, and has been deleted."""
 
     def id_of(self, object_id: int, instance: Any) -> int:
-        """Return the id of an instance if it is a replicated object of the group of ``object_id``, else that id."""
+        """Return the id of ``instance`` if it is a replicated object in ``object_id``'s group, else ``object_id``."""
 
     def copy(self, object_id: int, value: Any) -> Any:
         """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""

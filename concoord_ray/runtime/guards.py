@@ -14,8 +14,8 @@ from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
 
-#: The maximum number of different ``GuardInputs`` that calls may wait for in one object. The limit never refuses a call
-#: whose guard takes no arguments of the call.
+#: The maximum number of different ``GuardInputs`` among the waiting calls of one object. A call whose guard depends
+#: only on the object, and not on the call's arguments, may wait even beyond this limit.
 MAX_DIFFERENT = 1_000
 
 
@@ -45,7 +45,7 @@ class _GuardedCall(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """A call that can proceed: its guard holds, or raised ``error``."""
+    """A call that stops waiting: either its guard is true and ``error`` is None, or its guard raised ``error``."""
 
     waiter: Waiter
     call: Call
@@ -53,7 +53,7 @@ class Ready(NamedTuple):
 
 
 def has_run(waiter: Waiter) -> bool:
-    """Return whether the method of a waiting call has begun. It has not if the call waits for its guard."""
+    """Return True if a parked call has begun to run its method, and False if it still waits for its guard."""
     return not isinstance(waiter.primitive, GuardQueue)
 
 
@@ -68,7 +68,7 @@ class GuardQueue(Primitive):
 
     - Among the calls whose guards are true, the one that arrived first runs. Then all guards are evaluated again.
     - When a command has ended, no waiting call has a true guard.
-    - If a guard raises, the calls that wait for it raise that error.
+    - If a guard raises an error, each call that waits for that guard fails with the error.
     """
 
     def __init__(self) -> None:
@@ -113,7 +113,7 @@ class GuardQueue(Primitive):
         self._forget_if_empty(waiter.note.condition)
 
     def regroup(self, sees_arguments: Callable[[Call], bool]) -> None:
-        """Sort the waiting calls by their conditions again, after the guards have changed."""
+        """Rebuild the queues, one for each condition, after an upgrade has replaced the guards."""
         waiters = sorted((each for queue in self._wait_queues() for each in queue), key=lambda each: each.note.arrival)
         self._queues = {}
         for waiter in waiters:

@@ -13,7 +13,10 @@ from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 
 
 def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspection:
-    """Return a report on the current holders and waiters of one primitive."""
+    """Return a report on one primitive's holders and waiters.
+
+    ``awaiting_loss`` are the calls that are parked in the primitive's ``lost`` method, waiting for a grant to end.
+    """
     holders = tuple(map(holder_report, primitive._held()[1]))
     waiting = tuple(map(waiter_report, chain.from_iterable(primitive._wait_queues())))
     return Inspection(repr(primitive), holders, waiting, tuple(map(waiter_report, awaiting_loss)))

@@ -1,4 +1,4 @@
-"""Describe users' objects and errors without letting their code interfere, and with the same text on every replica."""
+"""Describe users' classes and errors in text that is the same on every replica, even if user code misbehaves."""
 
 from __future__ import annotations
 

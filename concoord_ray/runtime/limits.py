@@ -1,8 +1,8 @@
 """Make user code hit the recursion limit and the memory limit in the same way on all replicas.
 
 Replicas must agree on the outcome of user code, whichever process runs it. ``even_stack`` gives user code the same
-stack depth everywhere. ``is_out_of_memory`` tells a MemoryError that every replica would raise from one that only this
-process raises. In the second case the process must stop.
+stack depth everywhere. ``is_out_of_memory`` distinguishes two kinds of MemoryError: one that every replica would raise,
+and one that only this process raises. After the second kind the process must stop.
 """
 
 from __future__ import annotations
@@ -71,10 +71,9 @@ def has_memory() -> bool:
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether ``error`` means that this process has run out of memory.
 
-    Such an error must not become the answer to a call.
+    Such an error must not become the answer to a call, because other replicas may have had enough memory for the call.
 
-    Other replicas may have had enough memory for the call. But if this process can still allocate memory after a
-    MemoryError, the call must have asked for more than any machine has. That call fails in the same way on all
-    replicas.
+    The result is False for a MemoryError after which this process can still allocate memory. The call is then assumed
+    to have asked for more than any machine has, and so to fail in the same way on all replicas.
     """
     return issubclass(type(error), MemoryError) and not has_memory()

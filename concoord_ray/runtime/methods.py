@@ -35,14 +35,15 @@ OPERATORS = frozenset(
 
 
 class OnClass:
-    """An attribute such as ``remote``, which ``@replicated`` adds to a class. Replicas get the class without it.
+    """A descriptor for an attribute, such as ``remote``, that ``@replicated`` adds to a class.
 
-    If the class has its own attribute of that name, instances and subclasses still see the class's own.
+    Replicas get the class without the added attribute. If the class's author defined an attribute of the same name,
+    instances and subclasses still see the author's attribute.
     """
 
     def __init__(self, cls: type, name: str) -> None:
         self.name = name
-        #: The class's own attribute of that name, if there is one.
+        #: A list with the author's attribute that this descriptor replaces; empty if the class had none.
         self.covered = [member for key, member in without_additions(vars(cls)).items() if key == name]
 
     def __get__(self, instance: Any, owner: type) -> Any:
@@ -128,17 +129,17 @@ def takes(method: _F) -> _F:
     ``ObjectRef`` of an unfinished call cancels the call, as ``ray.cancel`` does. Calls of other methods go on when
     their refs are dropped, as calls of a Ray actor do.
 
-    The mark gives nothing back when a holder ends, or when a call is cancelled after it has run. Only primitives do
-    that: keep permits in a ``DSemaphore`` of ``concoord_ray.threadingobject``, not in a plain count.
+    This decorator does not release anything when a holder ends, or when a call is cancelled after it has run. Only
+    primitives do that. So store permits in a ``DSemaphore`` of ``concoord_ray.threadingobject``, not in a plain count.
     """
     setattr(method, _TAKES, True)
     return blocking(method)
 
 
 def undoable(method: _F) -> _F:
-    """Mark a method that never waits, but that cancelling its call can undo, such as ``put_nowait``.
+    """Mark a method, such as ``put_nowait``, that never waits and whose effect is undone if its call is cancelled.
 
-    Unlike a blocking method it accepts an idempotency key. A call with a key cannot be undone.
+    Unlike a blocking method, such a method accepts an idempotency key. A call with a key cannot be undone.
     """
     setattr(method, _NEVER_WAITS, True)
     return blocking(method)
@@ -150,8 +151,9 @@ def gives_back(method: _F) -> _F:
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
     Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
 
-    A quarantine does not refuse the call either, unless such a call has caused it. If the whole group is quarantined,
-    the call returns None, and is executed when the quarantine ends. An exception that it raises then is lost.
+    The call is executed even if its object is suspended, unless a call of a ``@gives_back`` method caused that
+    quarantine. If the object's whole group is frozen, the call returns None, and the method runs later, when the
+    quarantine ends. An exception that the method raises then is lost.
 
     The ensemble never calls the method by itself, not even for a holder that was killed.
     """
@@ -162,7 +164,7 @@ def gives_back(method: _F) -> _F:
 def awaits_loss(method: _F) -> _F:
     """Mark a blocking method that returns True once its caller has lost something, such as a lock.
 
-    If a client cannot renew its lease, it returns True to the caller itself, because no reply can reach it any more.
+    If a client cannot renew its lease, no reply can reach it any more. The client then ends the call with True locally.
     """
     setattr(method, _AWAITS_LOSS, True)
     return blocking(method)
@@ -248,7 +250,7 @@ class Guard(NamedTuple):
 
 
 def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
-    """Return the ``Guard`` of a method. Raises TypeError if ``function`` names an unknown parameter."""
+    """Build the ``Guard`` of ``method``. Raises TypeError if ``function`` needs an argument that ``method`` lacks."""
     try:
         own = list(inspect.signature(function).parameters.values())[1:]
     except ValueError:  # A builtin without a signature.
@@ -361,7 +363,7 @@ def check_names(cls: type, methods: Mapping[str, int]) -> None:
 
 
 def own_attribute(cls: type, name: str) -> Any:
-    """Return an attribute of a class as its author wrote it, None if there is none."""
+    """Return the attribute ``name`` of a class, or None if it has none. Ignore what ``@replicated`` has added."""
     added = inspect.getattr_static(cls, name, None)
     try:
         return added.of_class(None, cls) if isinstance(added, OnClass) else getattr(cls, name)
@@ -379,7 +381,11 @@ def getter(attribute: Any) -> Any:
 def with_command(
     method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], command: Any
 ) -> tuple[Any, ...]:
-    """Insert ``_concoord_command`` where the bound method expects it. Returns the positional arguments."""
+    """Add ``command`` to a call's arguments as the ``_concoord_command`` of the bound ``method``.
+
+    Return the positional arguments. ``command`` is inserted among them if ``args`` extend to that parameter's position.
+    Otherwise it is added to ``kwargs``, in place.
+    """
     if args:
         named = [name for name, each in inspect.signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
         position = named.index(COMMAND) if COMMAND in named else len(args)

@@ -1,4 +1,7 @@
-"""Signatures of methods for a process without the class: for ``help(handle.method)``, and to know a call's timeout."""
+"""Describe the signatures of methods for processes that have a handle, but not the object's class.
+
+Such a process uses them for ``help(handle.method)``, and to find out how long a call may wait in its object.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from concoord_ray.runtime.methods import COMMAND, getter, own_attribute
 
 #: Docstrings are cut to this length, because they are sent with every handle.
 _DOC_CHARACTERS = 2_000
-#: A longer timeout counts as none.
+#: A timeout above this many seconds is treated as no limit.
 _LONGEST_TIMEOUT_S = 1e9
 
 
@@ -48,8 +51,9 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
 
 
 def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitParameters]:
-    """Return the blocking methods that have ``timeout``, ``blocking`` or ``block``, or are named like ``get_nowait``.
+    """Return, by method name, the parameters that limit how long a call of a blocking method waits.
 
+    A method is included if it has a parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``.
     Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard.
     """
     found = {}
@@ -87,7 +91,11 @@ def _blocks(arguments: Mapping[str, Any], *, default: bool) -> bool:
 
 
 def seconds_of(timeout: Any) -> float | None:
-    """Return a timeout as a float, or None for no limit: for a lock's -1, and for what the method will refuse."""
+    """Return a ``timeout`` argument as a non-negative float, or None if it sets no limit.
+
+    The result is None for None, for a lock's -1, for a number above ``_LONGEST_TIMEOUT_S``, and for a value that is not
+    a number. This function raises no error for an invalid timeout: refusing it is left to the method.
+    """
     number: Any = timeout
     if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _LONGEST_TIMEOUT_S:
         return None
@@ -135,7 +143,7 @@ def _as_is(code: str) -> Any:
 
 
 def _read(default: str) -> Any:
-    """Parse the source text of a default. Return its value if it is a literal, else an object that prints as it."""
+    """Parse the source text of a default. Return a literal's value, or else an object whose repr is that text."""
     try:
         return ast.literal_eval(default) if default else inspect.Signature.empty
     except (ValueError, SyntaxError, MemoryError, RecursionError):

@@ -19,7 +19,7 @@ LONGEST_DELAY_S = 1e9
 
 @stored("Timer")
 class Timer(Primitive):
-    """A pending ``concoord.call_later``. Keep it in an attribute if it may have to be cancelled."""
+    """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it."""
 
     def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         effects = current().effects
@@ -63,11 +63,11 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     Afterwards ``@when`` guards are evaluated again. The callback never runs early, and the time in which the whole
     ensemble was stopped is not counted. If the callback is a method of an object that was deleted, it does not run.
 
-    The callback has no caller, so it cannot wait. If it raises, what it has changed stays and the object goes on, as
-    after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.
+    The callback has no caller, so it cannot wait. If the callback raises, its changes remain and the object stays
+    usable, as after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.
 
-    After ``concoord.upgrade`` a method runs with its new code, and a lambda with its old code. An upgrade is refused if
-    the method of a pending timer would be gone, or would not take ``args``.
+    After ``concoord.upgrade``, a callback that is a method runs with the new code, while a lambda keeps its old code.
+    An upgrade is refused if the new class lacks the method of a pending timer, or that method does not accept ``args``.
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")

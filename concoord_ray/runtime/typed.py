@@ -3,8 +3,8 @@
 Python's types cannot derive a handle's methods from a class, and mypy ignores what a class decorator returns. So to
 type checkers a handle is an instance of the class itself, whose marked methods have ``remote`` and ``aio``.
 
-The shipped objects are typed in the same way, and executors load them. So this module cannot import ``api``. It has
-protocols for ``Method`` and ``ReplicatedClass`` instead.
+The shipped objects are typed in the same way, so executors load this module, and it must not import ``api``. Instead it
+defines protocols that stand for the classes ``Method`` and ``ReplicatedClass`` of ``api``.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class Options(TypedDict, total=False):
     name: str | None
     #: Makes the full name "namespace/name". By default there is no namespace, whatever the job's Ray namespace is.
     namespace: str | None
-    #: If an object of that name exists, use it unchanged. A warning is issued if the object has another version of this
-    #: class, or was created with other arguments. If it has a different class, ObjectExists is raised.
+    #: If an object called ``name`` exists, use it unchanged. A warning is issued if the object has another version of
+    #: this class, or was created with other arguments. If the object has a different class, ObjectExists is raised.
     get_if_exists: bool
     #: "detached" keeps even an object without a name until it is deleted.
     lifetime: Literal["detached", "non_detached"] | None
@@ -47,7 +47,7 @@ class Options(TypedDict, total=False):
 
 
 class Creator(Protocol[P, T_co]):
-    """The type of ``cls.options(...)``, which is a ``ReplicatedClass``."""
+    """The static type of the result of ``cls.options(...)``. At run time that result is a ``ReplicatedClass``."""
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Create an object, and return its handle."""
@@ -100,7 +100,7 @@ class _AnyMethod(Protocol):
 
 
 class TypedMethod(_AnyMethod, Protocol[P, T]):
-    """The type of a method with ``@method``. On a handle it is a ``Method``."""
+    """The static type of a method that is decorated with ``@method``. It stands for a handle's ``Method``."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         """Make the call, and wait for the result."""

@@ -66,8 +66,8 @@ class WaitQueue:
         """
         context = current()
         now_ns = context.effects.time_ns
-        # The deadline must be in the future. The present time is in the log already, so the leader would propose no new
-        # time stamp for it, and the call would never time out.
+        # The deadline must be later than ``now_ns``, which is in the log already. For a deadline equal to ``now_ns``
+        # the leader would propose no new time stamp, and the call would never time out.
         deadline_ns = None if timeout_s is None else now_ns + max(1, int(timeout_s * 1e9))
         waiter = Waiter(context, self, primitive, note, now_ns, deadline_ns)
         context.effects.parked(waiter)
@@ -84,9 +84,10 @@ class WaitQueue:
         return next(iter(self._waiters.values()), None)
 
     def turn(self) -> Waiter | None:
-        """Return the first real waiter without removing it, or None if no call waits.
+        """Return the waiter that is next in line, without removing it, or None if no call waits.
 
-        A queue that was copied with ``pickle`` contains copies of waiters. Such copies are dropped from the front.
+        A queue that was copied with ``pickle`` contains copies of waiters, which belong to no parked call. Unlike
+        ``first``, this method removes such copies from the front of the queue.
         """
         if not self._waiters:
             return None

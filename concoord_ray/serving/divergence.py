@@ -42,7 +42,7 @@ def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...
 
 
 def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str:
-    """Say what is not equal in all reports, and which methods may have caused it. ``largest`` is the commonest."""
+    """Describe how ``reports`` differ, and which methods may be the cause. ``largest`` is the most common report."""
     methods = sorted({_method(each) for each in _not_in_all(each.replies for each in reports)})
     objects = sorted({(each.object_id, each.class_name) for each in _not_in_all(each.objects for each in reports)})
     since = f"in slots {largest.since} to {largest.slot - 1}"
@@ -125,7 +125,7 @@ class Comparison:
 def _verdict(reports: Sequence[DigestReport]) -> Verdict:
     """Return the verdict on the objects whose states or replies differ."""
     replies = _not_in_all(each.replies for each in reports)
-    # Replicas that differ in which objects exist have sampled different ones.
+    # Compare only objects that are in every report: replicas with different sets of objects sample different ones.
     sampled = set.intersection(*({each.object_id for each in report.objects} for report in reports))
     states = {each.object_id for each in _not_in_all(each.objects for each in reports)} & sampled
     objects = (states | {each.object_id for each in replies}) - {0}

@@ -10,7 +10,7 @@ Invariants:
 - a reply goes to every client that asked for it under this leadership. The lists of those clients, called routes,
   are not replicated: at a change of leader clients are told, and send their unanswered calls again;
 - accepted and unexecuted work is bounded (``Backlog``, ``Readings``); beyond that clients are told ``Busy``;
-- the leader alone judges leases, on its own monotonic clock, from the moment it began to lead. Its judgement takes
+- the leader alone judges leases, on its own monotonic clock, from the moment it began to lead. An expiry takes
   effect only through the log, and is void if the session logged anything that the leader had not seen.
 """
 
@@ -151,7 +151,8 @@ class Backlog:
 
 Key = tuple[int, int]
 
-#: Each answer shrinks the estimated size of a result by this factor, unless that answer is larger.
+#: While the estimated size of a result limits the number of running reads, each answer multiplies the estimate by this
+#: factor. The estimate is never less than the size of the latest result.
 _FORGETTING = 0.9
 #: The maximum number of reads that run at once; the maximum until a result's size is known; and the size that the
 #: results of the running reads should have in total.
@@ -178,8 +179,8 @@ class Readings:
     ballot; the read barrier, a slot that the log must have reached; and its turn to run.
 
     A read is executed only after a confirmation round that began after its arrival, on a state that has every slot
-    below the barrier taken at that moment. It may also run later, on a newer state. So reads can take turns, and
-    results are made only as fast as there is room for them:
+    below the ``read_barrier`` at the start of that round. It may also run later, on a newer state. So reads can queue
+    for their turn, and results are made only as fast as there is room for them:
 
     - the number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``, estimated from
       the largest recent result;
@@ -187,7 +188,7 @@ class Readings:
 
     All unanswered reads are bounded in number and size.
 
-    A read that looks at the clock gets a time that is in the log. If no slot stamped after its arrival is applied yet,
+    A read that asks for the time gets the timestamp of a slot. If no slot stamped after its arrival is applied yet,
     ``StateMachine.read`` leaves it unanswered; the leader proposes an empty batch with the present time, and runs the
     read again once that is applied. So the read sees the state and the time of one and the same slot. Hence, whoever
     leads, and whatever the replicas' clocks say:
@@ -197,8 +198,8 @@ class Readings:
     - if one call ends before another begins, the second sees no earlier time, whether they are reads or commands;
     - a read that sees a later time than another sees no older state.
 
-    Such a read waits for the log as a command does, unless a slot has just been logged. Other reads never touch the
-    log.
+    A read that asks for the time therefore waits for the log as a command does, unless a slot has just been logged.
+    Other reads never touch the log.
     """
 
     def __init__(self, replica: Replica, config: Config, may_answer: Callable[[Key], bool]) -> None:
@@ -326,9 +327,9 @@ class Readings:
         self._is_stuck = len(turn) > 0
 
 
-#: Heartbeat intervals within which a majority of the acceptors must have answered.
+#: A leader confirms leases only if a majority of the acceptors has answered within this many heartbeat intervals.
 _HEARD_HEARTBEATS = 5
-#: Disconnected clients are removed from the routes in bulk, once there is one for every this many routes.
+#: Disconnected clients are removed from the routes in bulk, once there are at most this many routes per such client.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
 
@@ -402,17 +403,20 @@ class Service:
     def flushes_at_once(self) -> bool:
         """Return whether to call ``flush`` now, because waiting for the end of the loop's turn would gain nothing.
 
-        Waiting helps only while a slot or confirmation round is in flight, because its end brings further calls.
+        Waiting helps only while a slot or confirmation round is in flight: when that completes, clients are answered
+        and send further calls, which can then share a batch.
         """
         if self._backlog.waiting:
             return self.replica.leader.has_window(1)
         return self.readings.flushes_at_once() if self.readings.unanswered else False
 
     def _has_window(self) -> bool:
-        """Return whether another slot may be proposed. A large slot goes alone, since it takes all the bandwidth.
+        """Return whether another slot may be proposed. The slots in flight are limited in number and in bytes.
 
-        A new leader first executes the slots that it has adopted from earlier leaders. If such a slot has a fault, no
-        new calls then follow it in the log. A verdict would have to assume that those calls may have been answered.
+        No slot follows a large one until that is decided, since a large slot takes all the bandwidth.
+
+        A new leader proposes no calls until it has executed the slots adopted from earlier leaders. Otherwise new calls
+        could follow an adopted slot with a fault, and a verdict would have to assume that they may have been answered.
         """
         if self.applied_slot < self.replica.leader.adopted_below:
             return False
@@ -451,7 +455,7 @@ class Service:
         return (deadline_ns - self._now_ns(now_s)) / 1e9
 
     def end(self, now_s: float) -> None:
-        """Stop serving for good. As leader, this replica proposes the last view, which stops all others too."""
+        """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
         self.replica.is_ending = True
         self._notice_leadership(now_s)
 
@@ -477,7 +481,8 @@ class Service:
         """Handle a message from an acceptor or another replica."""
         if type(message) is P2b or type(message) is Pong:
             self.replica.receive(source, message, now_s)
-            if self.replica.leader.is_leading:  # No such answer begins a leadership, so nothing has changed.
+            # A P2b or Pong never begins a leadership. So if this replica leads, it led before, and nothing has changed.
+            if self.replica.leader.is_leading:
                 return
         elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict)):
             self.state.receive(source, message, now_s)
@@ -510,7 +515,7 @@ class Service:
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from a client or gateway."""
-        if self.replica.is_ending:  # Clients keep their calls for the run that follows.
+        if self.replica.is_ending:  # Do not answer calls: clients will send them to the next run.
             self._tell_standing(client)
         elif not self.replica.leader.is_leading:
             self._tell_standing(client)
@@ -549,7 +554,7 @@ class Service:
                 self._leases.pop(session, None)
             for report in applied.digests:
                 self.state.reached(report, now_s)
-        if not self.replica.leader.is_leading:  # First, so that a leader found to have diverged sends no replies.
+        if not self.replica.leader.is_leading:  # Before the replies: a diverged leader must not send any.
             self._notice_leadership(now_s)
         for reply in applied.replies:
             self.answer(reply)
@@ -716,7 +721,8 @@ class Service:
             self._stamped_ns = self._stamped_slot = -1
             self._checked_slot = self.applied_slot
             self._restart_leases(now_s)
-            self._expire_leases(now_s)  # Those of a recovered state have no length, and end before the first call.
+            # The leases in a recovered state have length 0, so their sessions end before the first call.
+            self._expire_leases(now_s)
         elif was_leader and not serves:
             self._routes.clear()
             self._backlog.clear()

@@ -1,4 +1,4 @@
-"""Hand the leadership over when the leader's executor is stuck where another replica has passed.
+"""Hand the leadership over when the leader's executor is stuck at a slot that another replica has executed.
 
 Heartbeats say nothing about the executor. If that process is stopped, or hangs on this node alone, consensus goes on
 and the followers execute every slot, but no call is answered. A method that is slow on all replicas is another case:
@@ -30,7 +30,10 @@ class Stall:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether to propose an empty slot, because the followers have none with which to show that they are ahead."""
+        """Whether to propose an empty batch, because the executor is stuck and ``slot`` is not proposed yet.
+
+        Followers can show that they are ahead only by executing that slot.
+        """
         return self.slot is not None and self._replica.leader.next_slot <= self.slot
 
     def tick(self, now_s: float) -> None:

@@ -1,9 +1,9 @@
 """Snapshots between replicas and to disk, and repair of replicas whose state is wrong.
 
 A replica that needs slots which no other replica still has in its log pulls a snapshot, chunk by chunk. The receiver
-asks for each chunk, of any replica that answers, so that a large snapshot never fills a connection that other messages
-need, and no sender keeps track of receivers. The sender takes a snapshot unless it has one that is new enough, and
-drops it when nobody has pulled for a while. The leader is asked last: it has other work.
+picks any replica that answers, and requests one chunk at a time. So a large snapshot never fills a connection that
+other messages need, and the sender need not track the receivers' progress. The sender takes a snapshot unless it has
+one that is new enough, and drops it when nobody has pulled for a while. The leader is asked last: it has other work.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 _OUT_OF_STEP_ELECTIONS = 3
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
-#: A replica that has said that it is taking a snapshot gets this many intervals.
+#: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
 _LONG_PATIENCE = 240
 #: A request is repeated after this multiple of the time that the last answer took, so as not to flood a slow link.
 _SLOWER = 4
@@ -45,10 +45,11 @@ KEEP_S = 10.0
 
 _LOG_SLOTS = 16384
 _PARTS_OF_FULL_LOG = 4
-#: The average rate of the snapshots that are due by age, 90 MB a day, and the least size that one of them counts as.
+#: A snapshot is due by age after as many seconds as the last one's size divided by this rate. That writes up to
+#: about 90 MB a day. A snapshot smaller than ``_LEAST_AGEING_BYTES`` counts as having that size.
 _AGEING_BYTES_PER_S = 1 << 10
 _LEAST_AGEING_BYTES = 8 << 10
-#: The log of a leader grows this many times as much as a follower's before a snapshot is due.
+#: A leader lets its log grow this many times as much as a follower does before a snapshot is due.
 _LEADER_GROWTH = 4
 
 #: The minimum pause after a trial snapshot (see ``Trials``).
@@ -111,7 +112,7 @@ class SnapshotSource:
         return SnapshotComing(pull.above)
 
     def made(self, snapshot: Snapshot, now_s: float) -> list[tuple[Member, SnapshotChunk]]:
-        """Hold a new snapshot; return its first chunk for every waiting replica."""
+        """Store a new snapshot to serve, and return its first chunk for each waiting replica that can use it."""
         self._held = snapshot
         self._number += 1
         self._pulled_at_s = now_s
@@ -231,21 +232,22 @@ class SnapshotSchedule:
 
     - When the log has grown by the size of the last snapshot, and by ``snapshot_log_bytes`` at least, so that writing
       snapshots never costs more than writing the log. Each slot counts with a fixed overhead, so that ``_LOG_SLOTS``
-      slots make a snapshot due however small they are. Every slot has cost a commit on the disks, and is proposed and
-      executed again after a restart.
+      slots make a snapshot due however small they are. The reason is that even a small slot costs a commit on the
+      disks, and is proposed and executed again after a restart.
     - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
       never: a full log takes no more commands, and is kept until snapshots cover it.
     - When the last snapshot is old for its size: after 8 s for a small state, after 33 minutes for 2 MB. This keeps the
       replay after a crash short (Rule R24), even if the log grows slowly.
     - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
-    - When the log begins above what the disk has, as after a snapshot from another replica: this replica could not
-      start from such a disk alone.
+    - When the log begins after ``durable_slot``, as it does after restoring another replica's snapshot. This replica
+      could then not restart from its own disk alone.
     - Until ``wanted_slot`` is reached: after a verdict, so that a restart does not run into its fault again; after a
       gap in the log files; and at an orderly stop.
     - When the last snapshot was removed or could not be written (``is_missing``).
 
     The leader takes these snapshots only if fewer than two other replicas can, because pickling delays everything else.
-    With ``storage=`` its disk must restore the ensemble like any other, so it takes some all the same (Rule R15).
+    With ``storage=`` the leader always takes a few, since each replica's disk must be able to restore the ensemble
+    (Rule R15).
     """
 
     def __init__(self, config: Config) -> None:
@@ -266,11 +268,11 @@ class SnapshotSchedule:
         self._age_s = 0.0
 
     def want(self, slot: int) -> None:
-        """Make snapshots due until the disk has one with every slot below this one."""
+        """Make snapshots due until the disk has a snapshot that covers every slot below ``slot``."""
         self.wanted_slot = max(self.wanted_slot, slot)
 
     def aged(self, passed_s: float) -> None:
-        """Record that time has passed."""
+        """Add ``passed_s`` to the age of the last snapshot."""
         self._age_s += passed_s
 
     def found(self, slot: int, size_bytes: int) -> None:
@@ -293,7 +295,7 @@ class SnapshotSchedule:
         growth = self._log_bytes / max(self._last_bytes, self._least_bytes)
         if replica.is_leader and truncation.present(view) >= COPIES:
             return self._has_log_files and (is_old or growth >= _LEADER_GROWTH or self.durable_slot < self.wanted_slot)
-        fills_up = self._value_bytes >= self._most_bytes  # Measured like the limit of the log.
+        fills_up = self._value_bytes >= self._most_bytes  # Without overhead per slot, like ``max_log_bytes``.
         needed_slot = max(view.first_slot, replica.learner.first_slot, self.wanted_slot)
         return growth >= 1 or is_old or fills_up or self.durable_slot < needed_slot
 
@@ -324,8 +326,9 @@ class SnapshotSchedule:
 class Trials:
     """Schedules a follower's trial snapshots, which check regularly that the state can still be pickled.
 
-    A method may put something unpicklable into its object. Any snapshot that finds this gets the object's group
-    quarantined, and later snapshots go on without it. Trials find it soon after the call that did it.
+    A method may put an unpicklable value into its object. Any snapshot that meets the value gets the object's group
+    quarantined, and later snapshots succeed although they lack part of that group. Trials find the value soon after the
+    call that stored it.
     """
 
     def __init__(self) -> None:
@@ -385,11 +388,12 @@ class StateKeeping:
         self.discard_saved = False
         self.verdicts = Verdicts(replica, config)
         self._config = config
-        #: While this replica is out of step: the first slot that a snapshot must have reached, and since when; else 0.
+        #: While this replica is out of step: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the time
+        #: since which it has been out of step without a leader.
         self._in_step_from = 0
         self._out_of_step_at_s = 0.0
         self._replica = replica
-        #: Tells whether snapshots can be taken at all.
+        #: Schedules trial snapshots, and records why the last snapshot has failed, if it has.
         self.trials = Trials()
         self._trial_is_due = self._is_asked_to_try = False
         self._source = SnapshotSource()
@@ -423,7 +427,8 @@ class StateKeeping:
     def failed(self, failure: str, faults: Sequence[Verdict], now_s: float) -> None:
         """Record that no snapshot can be taken, and have the groups that ``faults`` blame quarantined.
 
-        A follower only tells the leader, which then tries for itself: the fault may be that of the follower's node.
+        A follower only reports a fault to the leader, which then tries to take a snapshot itself, because the cause may
+        be local to the follower's node.
         """
         self.trials.failed(failure, self._replica.truncation.applied_slot, now_s)
         self._tried()
@@ -470,7 +475,7 @@ class StateKeeping:
             self._compare(source, message, now_s)
         elif isinstance(message, Verdict) and source == self._replica.me:
             self.verdicts.report(message)
-        elif isinstance(message, Verdict):  # A follower's snapshot has failed. The fault may be its node's.
+        elif isinstance(message, Verdict):  # A follower's snapshot has failed, maybe only on its node. Try one here.
             self._is_asked_to_try = True
         else:
             self._obey(message, now_s)
@@ -499,7 +504,8 @@ class StateKeeping:
             replica.abdicate(now_s)
         if self._in_step_from and not self._right:
             self._lead_if_alone(now_s)
-        has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s  # A verdict comes sooner.
+        # After a fault, wait before pulling a snapshot: a verdict normally arrives within an election timeout.
+        has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s
         if not (replica.is_behind or self.is_wrong or (has_waited and self._stopped_slot() is not None)):
             self._sink.stop()
             return

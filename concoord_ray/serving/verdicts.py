@@ -17,7 +17,7 @@ _GRACE_HEARTBEATS = 3
 
 
 class Verdicts:
-    """The faults that one replica knows of, until they are in the log."""
+    """Tracks the faults that one replica has found, until they are in the log as verdicts."""
 
     def __init__(self, replica: Replica, config: Config) -> None:
         #: The fault at which this replica's executor waits, and since when.
@@ -49,7 +49,7 @@ class Verdicts:
     def is_survived(self) -> bool:
         """Return whether another replica has executed the slot at which this replica's executor has a fault.
 
-        A replica whose state is wrong does not count. It waits for a snapshot of this one, and so cannot take over.
+        A replica whose state is wrong does not count: it is waiting for this replica's snapshot, and cannot take over.
         """
         replica, fault = self._replica, self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
@@ -68,9 +68,10 @@ class Verdicts:
             self._reported.clear()
 
     def take_due(self, now_s: float) -> tuple[Verdict, ...]:
-        """Return the verdicts for the leader's next slot, each once."""
+        """Return the verdicts to propose in the leader's next slot. Later calls do not return them again."""
         leader = self._replica.leader
-        if self._replica.learner.next_slot < leader.adopted_below:  # An earlier leader's verdict may be there.
+        # An adopted slot that is not decided yet may carry an earlier leader's verdict.
+        if self._replica.learner.next_slot < leader.adopted_below:
             return ()
         due, self._reported = self._reported, []
         if self.fault is not None and not self._is_proposed and self._has_waited(self.fault, now_s):
@@ -83,7 +84,11 @@ class Verdicts:
         return max(self._replica.leader.adopted_below, self._replica.truncation.applied_slot)
 
     def _has_waited(self, fault: Verdict, now_s: float) -> bool:
-        """Return whether the other replicas have had enough time to execute the slot, or waiting would save nothing."""
+        """Return whether the other replicas have had enough time to execute the slot of ``fault`` without a fault.
+
+        There is no wait if the fault is outside the log, or is missing code for a call that cannot have been answered.
+        Waiting would save nothing in these cases.
+        """
         is_new = fault.slot >= self._answered_below()
         if fault.slot == OUTSIDE_LOG or (is_new and fault.is_missing_code and fault.entry != BEFORE_ENTRIES):
             return True

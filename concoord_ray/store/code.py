@@ -59,7 +59,7 @@ class StoredCode(msgspec.Struct, frozen=True):
     id: bytes
     #: "module:Class".
     full_name: str
-    #: The pickle of the class, and of the list of all classes that it reaches. Empty until a snapshot is taken.
+    #: The pickle of (the class, the list of all classes in ``Code.classes``). Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
@@ -85,7 +85,7 @@ class Code:
         self.cls: Any = None
         #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}
-        #: The same classes by full name, if they have one.
+        #: Those of ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
         #: The method flags and the ``About`` that all objects of the class share.
         self.interface: tuple[dict[str, int], About] | None = None
@@ -220,7 +220,8 @@ class Library:
     def adopt(self, code: Code) -> Code:
         """Retain an unloaded ``Code`` that comes from another ``Library``.
 
-        Its ``StoredCode.copies`` are merged into this library's, because a group's data may need them.
+        The ``StoredCode.copies`` of ``code`` are added to this library's ``Code`` of the same id, because a group's
+        data may need them.
         """
         known = self.retain(code)
         stored = code.stored if known.cls is None else known.stored
@@ -340,8 +341,8 @@ class Parts:
             self._add(f"{name}({key})", value)
         nested = list(nested_code(function.__code__))
         totals = Counter(each.co_name for each in nested)
-        # The name includes the number of functions that are called the same. So after an edit adds a lambda, no lambda
-        # is mistaken for a different one.
+        # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
+        # of all lambdas in the function change, and none is mistaken for a different one.
         for each in nested:
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
 

@@ -69,7 +69,7 @@ class Deadlines:
             self._limit = _SLACK + 2 * len(self._heap)
 
     def next_deadline_ns(self) -> int | None:
-        """Return the earliest deadline, None if there is none."""
+        """Return the earliest live deadline, None if there is none. ``ON_HOLD_NS`` does not count as a deadline."""
         while self._heap and not self._heap[0].is_live:
             heapq.heappop(self._heap)
         return self._heap[0].deadline_ns if self._heap and self._heap[0].deadline_ns != ON_HOLD_NS else None

@@ -47,7 +47,7 @@ from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_c
 from concoord_ray.store.groups import Group, Record, owner_of
 
 Reference = tuple[Any, ...]
-#: (id of a ``Code``, reference) for each class, function or variable that it exports, by identity.
+#: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 
@@ -57,7 +57,7 @@ class Loaded(NamedTuple):
 
     #: By object id, including deleted objects.
     instances: dict[int, Any]
-    #: By object id, for the objects in which calls wait.
+    #: The guard queues by object id, for the objects in which calls wait for a ``@when`` guard.
     guards: dict[int, GuardQueue]
     targets: list[Any]
 
@@ -74,7 +74,7 @@ class Reached(NamedTuple):
 
 @stored("supplied")
 def _supplied(what: str, *args: Any) -> Any:
-    """Mark the place in a pickle of a value that is stored elsewhere, such as a class.
+    """Stand in, inside a pickle, for a value that is stored elsewhere, such as a class.
 
     This function never runs: a ``Reader`` replaces it by ``Reader._supply``.
     """
@@ -159,7 +159,7 @@ class _DataPickler(StatePickler):
         self.classes: list[type] = []
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
-        """Pickle a value of a group."""
+        """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
         self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.objects))
         self._records = {identity(record.instance): record for record in group.objects.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
@@ -354,8 +354,8 @@ class _DroppingCode(DroppingPickler, _StoredCodePickler):
 class Writer:
     """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
 
-    With ``drops``, its methods write None in place of values such as generators, instead of failing. They do not check
-    then that the result can be unpickled.
+    With ``drops=True``, a method writes None in place of values such as generators, instead of failing. It then skips
+    the check that the result can be unpickled.
     """
 
     def __init__(self, library: Library, effects: Effects) -> None:
@@ -374,7 +374,7 @@ class Writer:
     def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
 
-        If unpickling the data runs user code, they are also unpickled once, to check that they can be loaded.
+        If unpickling the data would run user code, this also unpickles the data once, to check that they load.
         """
         try:
             value = _contents(group.objects, targets)
@@ -514,7 +514,7 @@ class _Loading(ReadOnlyEffects):
 
 
 def loading(effects: Effects, object_id: int) -> entered:
-    """Return the context for loading an object's group. A primitive that is created in it belongs to the object."""
+    """Return the context in which to unpickle a group. Primitives created in that context belong to ``object_id``."""
     return entered(CallContext(_Loading(effects), 0, 0, "", object_id))
 
 

@@ -6,8 +6,8 @@ group, and the things that they refer to are its **targets**. A snapshot stores 
 target in the group's data. While those data are not loaded, a ``Stub`` stands in for each target.
 
 A group is **frozen** when its code must not run, for example since its data cannot be loaded. Its inbound references
-are then set aside, so that no timeout and no end of a session can reach it. A single object is **suspended** when its
-calls are refused while the rest of its group goes on.
+then move into a ``Frozen`` record, so that neither a timeout nor the end of a session runs its code. A single object is
+**suspended** when its calls are refused while the rest of its group goes on.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True):
 
     outcome: Outcome
     payload: bytes
-    #: Whether calls that give back a grant still run. They do unless such a call is at fault.
+    #: Whether calls that give back a grant still run. False if such a call was itself at fault.
     runs_releases: bool
 
 
@@ -76,31 +76,32 @@ class KeptRelease(msgspec.Struct, frozen=True, array_like=True):
     session: int
     seq: int
     call: Call
-    #: Whether it is one of the kept calls of an incident. It then runs at the thaw only if those were discarded.
+    #: Whether the release is also among the kept calls of an ``Incident``. If so, the replay executes it, and it runs
+    #: at the thaw only if the kept calls were discarded.
     is_in_incident: bool = False
 
 
 class Frozen(msgspec.Struct):
     """The state of a group whose code must not run, for example because it is quarantined.
 
-    It has the answer that every call gets, and the references from sessions and deadlines into the group, which are set
-    aside while the group is frozen.
+    ``outcome`` and ``payload`` are the answer that every call gets. The references from sessions and deadlines into the
+    group are moved here until the group thaws.
     """
 
     outcome: Outcome
     payload: bytes
     #: Waiters whose calls have been given the group's ``answer``, but which are still in their queues.
     waiters: list[Any] = []
-    #: In the order in which they come due.
+    #: The group's alarms, in the order in which they come due.
     alarms: list[Any] = []
-    #: (scope, primitive)
+    #: (scope, primitive) for each primitive of the group that a scope holds.
     holdings: list[tuple[Scope, Any]] = []
     #: (session, seq, grant) of calls that were answered before the group was frozen.
     grants: list[tuple[int, int, Any]] = []
     #: Grants of the calls in ``waiters``, and of cancelled calls, which must be given back.
     void_grants: list[Any] = []
-    #: For a group that was copied from an earlier state: the present id for each object id in its pickled data. The
-    #: holders in that state count as ended.
+    #: For a group that was copied from an earlier state: maps each object id in its pickled data to the present id. If
+    #: this is not empty, all scopes in ``holdings`` count as ended.
     new_ids: dict[int, int] = {}
     releases: list[KeptRelease] = []
 
@@ -149,7 +150,8 @@ class Group:
     installed: tuple[str, ...] = ()
     #: The group's pickled data; None once they are loaded. Empty if the data are missing.
     data: ChunkedBytes | None = None
-    #: Why ``data`` lack something that could not be pickled; empty if they do not. Only an upgrade loads such data.
+    #: The reason why ``data`` are incomplete, because something could not be pickled. Empty if they are complete. Only
+    #: an upgrade loads incomplete data.
     gap: str = ""
     frozen: Frozen | None = None
     #: Counts down to the next search for objects that nothing refers to.
@@ -280,7 +282,7 @@ class InboundReferences(NamedTuple):
 
 
 class Host(Effects, Protocol):
-    """The state machine, as the object table sees it."""
+    """The interface through which ``ObjectTable`` uses the state machine."""
 
     @property
     def inbound(self) -> InboundReferences:

@@ -46,7 +46,8 @@ class KeyTable:
 
     def __init__(self, keys: Iterable[UsedKey] = ()) -> None:
         self._by_object: dict[int, dict[str, UsedKey]] = {}
-        #: All keys, and those with a large result, the oldest first.
+        #: ``_all`` has all keys, and ``_large`` has the result's size for each key with a large result. Both have the
+        #: oldest key first.
         self._all: OrderedDict[UsedKey, None] = OrderedDict()
         self._large: OrderedDict[UsedKey, int] = OrderedDict()
         self._large_bytes = 0
@@ -91,16 +92,17 @@ class KeyTable:
                 self._remove(used)
 
     def with_keys_of(self, object_ids: Iterable[int], source: KeyTable) -> KeyTable:
-        """Return a table in which these objects have the keys that they have in ``source``, instead of their own."""
+        """Return a new table in which the keys of ``object_ids`` come from ``source``, and all others from this one."""
         replaced = set(object_ids)
         keys = [used for used in self if used.object_id not in replaced]
         keys += (used for used in source if used.object_id in replaced)
         return KeyTable(sorted(keys, key=attrgetter("used_at_ns")))
 
     def move(self, old_ensemble: str, new_ensemble: str) -> None:
-        """Make the handles in all results belong to another ensemble.
+        """Rewrite the handles in all stored results, so that they name ``new_ensemble`` instead of ``old_ensemble``.
 
-        This replaces bytes in the pickles. They stay intact because the ids of ensembles have one length.
+        This replaces the id's bytes inside the pickles, which is safe because the ids of ensembles have the same
+        length. If the two ids differ in length, nothing is changed.
         """
         old, new = old_ensemble.encode(), new_ensemble.encode()
         for used in self if len(old) == len(new) else ():

@@ -60,7 +60,7 @@ class Answer(NamedTuple):
     grants: tuple[RevocableGrant, ...] = ()
 
 
-#: Makes an ``Answer`` of a tuple of all its fields, in half the time that its constructor takes.
+#: Builds an ``Answer`` from a tuple of all its fields, in half the time that the constructor takes.
 new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...]]], Answer] = partial(tuple.__new__, Answer)
 
 
@@ -86,9 +86,9 @@ class EndedSessions:
         self.idle: dict[int, None] = {}
 
     def add(self, session: Session) -> None:
-        """Remember a session that is ending, while its calls are still parked.
+        """Record the calls of a session that is ending. Call this before its parked calls are withdrawn.
 
-        If that exceeds the limit, forget the oldest session.
+        If more than ``limit`` sessions are then recorded, forget the oldest.
         """
         executed, waited = session.acknowledged, Intervals()
         for seq in session.answers:
@@ -284,7 +284,7 @@ class Keepers:
         return self.let_go(session, self.kept_by(session))
 
     def forget(self, objects: Collection[int]) -> None:
-        """Stop counting the references to objects, that are deleted or have become permanent."""
+        """Stop counting the references to these objects, because they were deleted or have become permanent."""
         for object_id in objects:
             for session, number in tuple(self._on_object.get(object_id, ())):
                 self._remove(session, HandleRef(object_id, number))

@@ -116,7 +116,7 @@ class ObjectTable:
         return None if object_id is None else self._objects[object_id].info
 
     def info(self, object_id: int) -> ObjectInfo | None:
-        """Return what handles know about an object, None if it does not exist."""
+        """Return the ``ObjectInfo`` of an object, None if the object does not exist."""
         record = self._objects.get(object_id)
         return None if record is None else record.info
 
@@ -177,7 +177,7 @@ class ObjectTable:
         return "" if record is None else record.info.class_name
 
     def create(self, context: CallContext, command: Create) -> Answer:
-        """Run a constructor. The object exists only if it did not raise."""
+        """Run a constructor, and return an answer with the new ``ObjectInfo``. If it raises, no object is created."""
         object_id = context.object_id = self.next_id
         self.next_id += 1
 
@@ -318,7 +318,8 @@ class ObjectTable:
             return _SHOWN[method](record.instance)
         if flags is None or flags & _IN_CALLER:
             raise no_method(record.info, method)
-        if flags & _PROPERTY:  # Not getattr, which takes less of the stack once Python 3.11 has specialized its call.
+        # ``getattr`` is avoided here, because its use of the stack shrinks once Python 3.11 has specialized the call.
+        if flags & _PROPERTY:
             return attrgetter(method)(record.instance)
         positional: tuple[Any, ...] = ()
         keywords: dict[str, Any] = {}
@@ -392,7 +393,7 @@ class ObjectTable:
         return ready.waiter, ready.call.method, result
 
     def _reading(self, record: Record) -> entered:
-        """Return a context for evaluating guards: no primitive can change in it."""
+        """Return a read-only context for evaluating guards, in which an attempt to change a primitive is refused."""
         return entered(CallContext(ReadOnlyEffects(self._effects), 0, 0, "", record.info.object_id))
 
     def _guard_holds(self, record: Record, call: Call, given: list[int]) -> bool:
@@ -454,9 +455,9 @@ class ObjectTable:
         return self._objects.get(object_id)
 
     def group(self, object_id: int) -> Group | None:
-        """Return the group of an object.
+        """Return the group of an object, None if it has none.
 
-        A deleted object keeps its group for as long as the group may still refer to the object's state.
+        For a deleted object, return its former group for as long as that group may still refer to the object's state.
         """
         record = self._objects.get(object_id)
         return self._deleted.get(object_id) if record is None else record.group
@@ -508,7 +509,7 @@ class ObjectTable:
         self._insert(new)
 
     def add_group(self, new: Group) -> None:
-        """Add a group from another state machine. Its objects have the next ids, and names that are free."""
+        """Add a group from another state machine. Its ids must start at ``next_id``, and its names must be unused."""
         new.codes = tuple(map(self.library.adopt, new.codes))
         self._names.update({each.info.name: object_id for object_id, each in new.objects.items() if each.info.name})
         self.next_id += len(new.objects) + len(new.deleted)
@@ -547,7 +548,7 @@ class ObjectTable:
         if group.until_search > 0 or not _is_running(group):
             return []
         unreached = run(context, self._search, (group, is_kept))
-        if type(unreached) is Answer:  # It cannot be pickled, which the next snapshot reports.
+        if type(unreached) is Answer:  # The group cannot be pickled. The next snapshot reports that.
             unreached = []
         garbage = sorted(set(unreached).intersection(group.unreached))
         group.unreached = tuple(unreached)
@@ -617,7 +618,11 @@ class ObjectTable:
         return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
 
     def instance(self, ensemble: str, object_id: int) -> Any:
-        """Return the object that a handle among a call's arguments stands for. A release may name a suspended one."""
+        """Return the instance that a handle among a call's arguments stands for.
+
+        The call is refused if that object is frozen, suspended or not loaded. As an exception, a call that gives back a
+        grant may have a suspended object as an argument.
+        """
         if ensemble != self._ensemble:
             raise ValueError("A handle of another ensemble was given as an argument; objects share only within one.")
         record = self._objects.get(object_id)
@@ -677,7 +682,10 @@ def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ..
 
 
 def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
-    """Encode a result as an answer; as a TypeError if it cannot be pickled. ``values.encode`` explains ``objects``."""
+    """Encode a result as an answer. If the result cannot be pickled, the answer is a TypeError.
+
+    ``objects`` is passed on to ``values.encode``.
+    """
     if type(result) in PLAIN_TYPES:
         try:
             return new_answer((PLAIN, encode_plain(result), ()))

@@ -61,7 +61,8 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
     mark(object_id, "__setstate__")
     try:
         for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
-            codes.append(library.retain(library.code_for(code_id, pickled)))  # Each may use the ones before.
+            # Retain each code at once, because a later code may use its classes.
+            codes.append(library.retain(library.code_for(code_id, pickled)))
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
         rebuild = Rebuild(record.group, library, effects, inbound, names)
         loaded = rebuild.load_upgraded(record, codes, migrates=migrates and bool(command.migrate))
@@ -92,7 +93,10 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
 
 
 def _check_timers(targets: Iterable[Any], deleted: Iterable[Any]) -> None:
-    """Raise TypeError if a pending timer could not be called. Methods of the ``deleted`` instances never are."""
+    """Raise TypeError if the callback of a pending timer among ``targets`` could not be called.
+
+    A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
+    """
     never_called = {identity(each) for each in deleted if each is not None}
     for alarm in targets:
         if type(alarm) is not Alarm or type(timer := alarm.primitive) is not Timer or not timer.is_pending:
@@ -141,11 +145,11 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
 
 
 class _Migrating(ReadOnlyEffects):
-    """The effects of ``migrate``, which may change its copy of the group, and start and cancel that copy's timers."""
+    """The ``Effects`` for ``migrate``, which may change a copy of the group, and start or cancel its timers."""
 
     def __init__(self, effects: Effects) -> None:
         super().__init__(effects)
-        #: The alarms that it has set, which a failed upgrade turns off.
+        #: The alarms that ``migrate`` has set. They are turned off if the upgrade fails.
         self.alarms: list[Alarm] = []
 
     @override
@@ -205,7 +209,10 @@ class Rebuild(Reader):
         return self.load_again()
 
     def load_again(self) -> Loaded:
-        """Load a copy of the group. That of a frozen group has None for what cannot be pickled, as in a snapshot."""
+        """Pickle the group if it is loaded, and return a copy that is unpickled with the new classes.
+
+        If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
+        """
         group, data = self._group, self._group.data
         if data is None:
             writer, drops = Writer(self._library, self._effects), group.frozen is not None
@@ -264,8 +271,8 @@ class Rebuild(Reader):
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        # Copy the variables only if no other object uses the new code yet. Otherwise the variables belong to those
-        # objects.
+        # Copy the variables only if no other object uses the new code yet. Otherwise the copies would overwrite values
+        # that those other objects rely on.
         if self._replaced and self._codes[0].users == 1:
             parts = self.parts(self._codes[0])
             for name in self._stored[self._replaced].changed:
@@ -343,7 +350,8 @@ class Rebuild(Reader):
         """
         for code in self._codes:
             values = self.parts(code).values
-            # A failed migration must leave no trace in a collection that other objects share.
+            # ``migrate`` gets a copy of a collection, so that a failed migration cannot change a collection that other
+            # objects share.
             if name in values and not (self._migrates and isinstance(values[name], Collection)):
                 is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
                 if is_code or _are_equal(self._copy(code_id, name), values[name]):
@@ -357,9 +365,9 @@ class Rebuild(Reader):
         return self._resolved[key]
 
     def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
-        """Return fresh globals for old functions.
+        """Return a new dict of globals for functions of the old code.
 
-        Unpickling writes to the dict, so it must not be the new code's globals.
+        Unpickling writes to this dict, so the globals of the new code cannot be used.
         """
         return {"__name__": name.partition(":")[0]}
 

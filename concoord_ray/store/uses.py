@@ -82,7 +82,10 @@ def shown(instance: Any) -> str:
 def _use_of(
     object_id: int, info: ObjectInfo | None, primitives: Iterable[Primitive], limit: int, only: int | None = None
 ) -> ObjectUse:
-    """Report on the first holders and waiters of one object's primitives. ``only`` restricts that to one session."""
+    """Count the holders and waiters of one object's primitives, and list the first ``limit`` of each.
+
+    If ``only`` is the id of a session, other sessions are left out.
+    """
     n_holders = n_waiting = 0
     holders: list[Held] = []
     waiters: list[Waiter] = []

@@ -33,7 +33,7 @@ from concoord_ray.testing.mocks import sharing_mocks
 from concoord_ray.testing.refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
 
-#: A process that stands at a breakpoint is silent. It must lose neither its session nor its leader.
+#: Very long timeouts, so that a process that is paused at a breakpoint loses neither its session nor its leader.
 _PATIENT = {"session_ttl_s": 1e6, "election_timeout_s": 1e6}
 _INSIDE = (
     "This call was made inside a replicated method, or at a debugger's prompt there, and calls run one at a time. Use "
@@ -64,7 +64,7 @@ class _SteppingClient(Client):
 
     @override
     def run(self, call: PendingCall) -> None:
-        if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release.
+        if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop or call.deadline_s is not None:
             super().run(call)
@@ -77,7 +77,7 @@ class _SteppingClient(Client):
     @property
     @override
     def is_on_loop(self) -> bool:
-        """Whether this thread must not wait for a call: it is the client's own, or is executing another call."""
+        """Whether this thread runs the client's loop or is executing a call. Such a thread must not wait for a call."""
         return super().is_on_loop or self.replica.is_executing_here
 
     @override
@@ -95,7 +95,10 @@ class _SteppingClient(Client):
             self.deadlines.pop(call, None)
 
     def _attempt(self, call: PendingCall) -> None:
-        """Execute a call after all earlier ones. As on the fast path, a refusal is left to the client's loop."""
+        """Execute a call on this thread, after all earlier calls.
+
+        If the call is refused, it stays unanswered, and the client's loop sends it again, as after the fast path.
+        """
         self.replica.settle()
         entry = None if self.is_closed else self.tracker.number(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
@@ -106,7 +109,7 @@ class _SteppingClient(Client):
                 self.tracker.answered(call, reply)
 
     def fire_timeouts(self) -> float:
-        """Time out the calls whose deadline ensemble time has reached, and return the next deadline, or infinity."""
+        """Time out the calls that are due by ``replica.time_ns``. Return the next deadline, or infinity if none."""
         for call, deadline_ns in self.deadlines.copy().items():
             if call.ending is not None or deadline_ns <= self.replica.time_ns:
                 self.deadlines.pop(call, None)
@@ -134,7 +137,10 @@ class _LocalAttachment(Attachment):
 
 
 class LocalEnsemble:
-    """Controls the time and the faults of a local ensemble. ``local()`` and the fixture ``concoord_local`` give one."""
+    """Controls the time and the faults of a local ensemble.
+
+    Get it from ``local()``, or from the fixture ``concoord_local``.
+    """
 
     def __init__(self, client: _SteppingClient) -> None:
         self._client = client
@@ -196,9 +202,9 @@ class LocalEnsemble:
 def local(**settings: Any) -> Iterator[LocalEnsemble]:
     """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
 
-    Within the block it takes the place of every ensemble, on all threads, and ``concoord.init`` starts nothing. Methods
-    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``. The
-    objects that modules have created while they were imported are created again, so the modules' handles work.
+    Within the block this ensemble replaces every other, on all threads, and ``concoord.init`` starts nothing. Methods
+    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``. If a module
+    created an object when it was imported, that object is created again here, and the module's handle points to it.
 
     ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``.

@@ -1,6 +1,7 @@
 """Let the methods in a local ensemble use the test's own mocks.
 
-Classes and arguments reach the ensemble as pickles, and a mock cannot be pickled. So its pickle is a reference to it.
+Classes and arguments reach the ensemble as pickles, and a mock cannot be pickled. So a mock is pickled as its id, and
+unpickling looks up the original mock.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest import mock
 
-#: The mocks that were pickled in the open blocks, by id.
+#: The mocks that were pickled within the active ``sharing_mocks`` blocks, by id.
 _mocks: dict[int, mock.NonCallableMock] = {}
 
 
@@ -26,6 +27,6 @@ def _reduce(shared: mock.NonCallableMock, _protocol: int) -> tuple[Any, ...]:
 
 @contextlib.contextmanager
 def sharing_mocks() -> Iterator[None]:
-    """Make the copy of a mock be that mock itself, within the block."""
+    """Pickle mocks by reference within the block, so that unpickling returns the original mock."""
     with mock.patch.dict(_mocks), mock.patch.object(mock.NonCallableMock, "__reduce_ex__", _reduce):
         yield

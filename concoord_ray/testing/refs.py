@@ -1,4 +1,4 @@
-"""The ObjectRefs of calls to a local ensemble, and the ``ray.get``, ``ray.wait`` and ``ray.cancel`` that know them.
+"""The ObjectRefs of calls to a local ensemble, and a ``ray.get``, ``ray.wait`` and ``ray.cancel`` that accept them.
 
 Ray does not know these refs, so they cannot be passed to a Ray task.
 """
@@ -29,7 +29,7 @@ from concoord_ray.testing.replica import InProcessReplica
 
 
 class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
-    """The ObjectRef of one call. As with Ray, dropping it cancels a call that waits to take something."""
+    """The ObjectRef of one call. As in a real ensemble, dropping it cancels a call that waits for a grant."""
 
     def __init__(self, replica: InProcessReplica, call: PendingCall, finished: Callable[[], None]) -> None:
         """Create the ref before the call starts. ``finished`` is called when the call has ended."""
@@ -57,7 +57,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._replica.client.on_loop(_cancel, self._replica.client, self._call)
 
     def settled_future(self) -> Future[Any]:
-        """Return ``future()``, which is done if the replica has answered the call, even if it did so just now."""
+        """Let the client handle pending replies, then return ``future()``. So it is done if the call was answered."""
         if not self._future.done():
             self._replica.settle()
         if self._call.ending is not None:
@@ -71,7 +71,10 @@ def _cancel(client: Client, call: PendingCall) -> None:
 
 
 def _ended(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
-    """Resolve the future of a call. Decoding runs user code, so the client's loop leaves that to another thread."""
+    """Resolve ``future`` with the result of ``call``, and then call ``finished``.
+
+    Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
+    """
 
     def resolve() -> None:
         try:

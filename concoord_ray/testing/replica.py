@@ -24,7 +24,10 @@ _POLL_S = 0.05
 
 
 class InProcessReplica:
-    """Executes the entries of one client, in place of its connections. Thread-safe: one thread executes at a time."""
+    """Executes one client's entries, which it gets by direct calls, not over TCP.
+
+    Thread-safe: one thread executes at a time.
+    """
 
     def __init__(self, client: Client) -> None:
         """Start the ``client``, and connect it to this replica."""
@@ -37,7 +40,7 @@ class InProcessReplica:
         #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
         self.timer_errors, self.last_traceback = 0, ""
         self._crowded: tuple[int, ...] = ()
-        #: It is notified after each slot.
+        #: The lock of the state machine. Its waiters are notified after each slot.
         self._executed = threading.Condition()
         self._executing_thread: int | None = None
         client.tracker.participant.send = self.receive  # type: ignore[method-assign]
@@ -67,12 +70,12 @@ class InProcessReplica:
         self.client.on_loop(self.client.tracker.receive, LEADER, list(messages))
 
     def settle(self) -> None:
-        """Wait until the client has sent all that it was given, and has handled the replies."""
+        """Wait until the client has sent all calls that were started so far, and has handled the replies."""
         client, is_settled = self.client, threading.Event()
 
         def perform() -> None:
             client.tracker.perform()
-            client.on_loop(is_settled.set)  # After the replies.
+            client.on_loop(is_settled.set)  # The loop runs this after it has handled the replies.
 
         client.on_loop(perform)
         while not (client.is_closed or is_settled.wait(_POLL_S)):

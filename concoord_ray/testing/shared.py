@@ -33,7 +33,7 @@ class SharedEnsembles:
         self._owns_ray = False
         #: The size of the ensemble that a test uses now, 0 between tests.
         self._size = 0
-        #: Closing it takes the modules' handles away from the test's objects.
+        #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
         self._module_objects = contextlib.ExitStack()
         self._init_ray, self._stop_ray = ray.init, ray.shutdown
         self._patch = pytest.MonkeyPatch()
@@ -49,9 +49,13 @@ class SharedEnsembles:
 
     @contextlib.contextmanager
     def lend(self, size: int) -> Iterator[ensemble.Ensemble]:
-        """Lend an empty ensemble with ``size`` acceptors and replicas, as the default of this process and job."""
+        """Yield an empty ensemble with ``size`` acceptors and ``size`` replicas.
+
+        Within the block it is the default ensemble of this process and of its Ray job.
+        """
         with pytest.MonkeyPatch.context() as patch:
-            for setting in set(Config.__struct_fields__) - {"log_level"}:  # These are for the user's real ensembles.
+            # Settings in the environment are meant for the user's real ensembles, not for those of tests.
+            for setting in set(Config.__struct_fields__) - {"log_level"}:
                 patch.delenv(settings.variable_of(setting), raising=False)
             if not ray.is_initialized():
                 self._init_ray(address="local", include_dashboard=False)
