@@ -513,6 +513,11 @@ class Calls(Host):
 
     @property
     @override
+    def edition(self) -> int:
+        return self.state.edition
+
+    @property
+    @override
     def inbound(self) -> InboundReferences:
         return self.state.inbound
 

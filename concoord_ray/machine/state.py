@@ -17,7 +17,7 @@ import msgspec
 
 from concoord_ray.machine.reply_digests import ReplyDigests
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import Batch, HandleRef, Outcome, Verdict
+from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outcome, Verdict
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.store.deadlines import Deadlines
@@ -87,6 +87,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     digest_slot: int = 0
     reply_digests: ReplyDigests = msgspec.field(default_factory=ReplyDigests)
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
+    #: The highest ``Batch.edition`` so far.
+    edition: int = FIRST_EDITION
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

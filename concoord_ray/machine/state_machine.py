@@ -184,6 +184,8 @@ class StateMachine:
         calls.draws, self._crowded = {}, batch.crowded
         if batch.last_token > state.last_token:  # A verdict has skipped calls that drew fencing tokens.
             state.last_token = batch.last_token
+        if batch.edition > state.edition:
+            state.edition = batch.edition
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
         if batch.stamp_ns > state.time_ns:

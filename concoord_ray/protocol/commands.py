@@ -26,6 +26,9 @@ LARGE_BYTES = 256 << 10
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``Verdict.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the verdict.
 OUTSIDE_LOG = -1
+#: The editions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
+#: log as it was executed. ``FIRST_EDITION`` is that of release 0.1.0.
+FIRST_EDITION, EDITION = 1, 2
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -130,6 +133,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
+    #: The leader's ``EDITION``. It holds from this slot on.
+    edition: int = FIRST_EDITION
 
 
 class _Outline(Batch, frozen=True):

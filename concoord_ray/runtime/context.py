@@ -309,6 +309,10 @@ class Effects(Protocol):
     def wall_ns(self) -> int:
         """The Unix time, which is the same on every replica and never goes backwards."""
 
+    @property
+    def edition(self) -> int:
+        """The edition of the rules for this slot: ``EDITION``, unless an earlier release's log is replayed."""
+
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises TypeError during a read."""
 
@@ -399,6 +403,11 @@ class ReadOnlyEffects(Effects):
     def wall_ns(self) -> int:
         self.saw_time = True
         return self._effects.wall_ns
+
+    @property
+    @override
+    def edition(self) -> int:
+        return self._effects.edition
 
     @override
     def random(self) -> Random:

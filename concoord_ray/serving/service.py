@@ -39,6 +39,7 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
+    EDITION,
     Batch,
     Entry,
     ExpireSession,
@@ -671,7 +672,7 @@ class Service:
         self._stamped_ns = self._now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = self._last_token, applied - self._checked_slot, raised
-        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes)
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, EDITION)
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)

@@ -12,7 +12,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import Batch, Entry
+from concoord_ray.protocol.commands import EDITION, Batch, Entry
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
@@ -95,7 +95,7 @@ class InProcessReplica:
         executed, and there is no standby to go back to.
         """
         with self._executing():
-            batch = Batch(self.time_ns, self.began_ns + self.time_ns, entries, crowded=self._crowded)
+            batch = Batch(self.time_ns, self.began_ns + self.time_ns, entries, crowded=self._crowded, edition=EDITION)
             try:
                 self.machine.apply_batch(self.machine.next_slot, batch)
             except Exception as error:  # Such as a missing module, or timers that multiply.

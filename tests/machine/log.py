@@ -13,6 +13,7 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.pickling.versions import version_of
 from concoord_ray.protocol.commands import (
+    EDITION,
     About,
     Batch,
     Call,
@@ -92,7 +93,8 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=self.applied.crowded))
+        crowded = self.applied.crowded
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=crowded, edition=EDITION))
         outcomes = []
         for machine in self.machines:
             machine.apply(self._slot, batch)

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import Batch, Entry, encode_message
+from concoord_ray.protocol.commands import EDITION, Batch, Entry, encode_message
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
 from tests.machine.log import Log, describe
@@ -21,7 +21,7 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries))
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, edition=EDITION))
         outcomes = []
         for machine in self.machines:
             machine.apply(len(self.batches), batch)
