@@ -165,10 +165,11 @@ class Client:
 
     def read(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> Reply:
         command = encode_message(calling(object_id, method, *args, **kwargs))
-        replies = [machine.read(Entry(self.session, -1, (), command)) for machine in self.log.machines]
-        assert replies[0] is not None
-        assert replies[0] == replies[1]
-        return replies[0]
+        first, second = (machine.read(Entry(self.session, -1, (), command)) for machine in self.log.machines)
+        assert first is not None
+        assert second is not None
+        assert first == second or describe(first) == describe(second)  # Equal values may have different pickles.
+        return first
 
 
 def for_good(session: int) -> Entry:
