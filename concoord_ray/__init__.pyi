@@ -36,11 +36,13 @@ from concoord_ray.errors import ConcoordError as ConcoordError
 from concoord_ray.errors import ConfigurationError as ConfigurationError
 from concoord_ray.errors import Diverged as Diverged
 from concoord_ray.errors import FrameTooLarge as FrameTooLarge
+from concoord_ray.errors import GrantLost as GrantLost
 from concoord_ray.errors import HistoryLost as HistoryLost
 from concoord_ray.errors import IdempotencyError as IdempotencyError
 from concoord_ray.errors import NoSuchObject as NoSuchObject
 from concoord_ray.errors import NotDeterministic as NotDeterministic
 from concoord_ray.errors import ObjectExists as ObjectExists
+from concoord_ray.errors import ObjectHeld as ObjectHeld
 from concoord_ray.errors import OutcomeUnknown as OutcomeUnknown
 from concoord_ray.errors import Overloaded as Overloaded
 from concoord_ray.errors import ProtocolViolation as ProtocolViolation

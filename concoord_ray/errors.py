@@ -57,6 +57,50 @@ class OutcomeUnknown(ConcoordError):
     """The call may or may not have been executed, or may still be. Check the object before a retry."""
 
 
+class GrantLost(ConcoordError, RuntimeError):
+    """A lock, a permit or a delivery ended before its holder gave it back; the message says why.
+
+    Another caller may have had it since, so the holder's last work may have overlapped with that caller's. The end of
+    a ``with`` block raises this, as do a late ``release`` and a late ``extend``. Do not release again.
+
+    If the cause is itself an error, such as SessionExpired, the exception is an instance of that class too.
+    """
+
+
+class _LostWithSession(GrantLost, SessionExpired):
+    """The holder's session has ended."""
+
+
+class _LostWithObject(GrantLost, NoSuchObject):
+    """The object was deleted, or its ensemble was shut down."""
+
+
+class _MayBeLost(GrantLost, OutcomeUnknown):
+    """The grant may have ended, and the ensemble cannot be asked."""
+
+
+#: For each error that can explain the loss of a grant, the kind of GrantLost that is also such an error.
+LOST_BY: dict[type, type[GrantLost]] = {
+    SessionExpired: _LostWithSession,
+    NoSuchObject: _LostWithObject,
+    OutcomeUnknown: _MayBeLost,
+}
+
+
+def not_held(text: str) -> RuntimeError:
+    """Return ``threading``'s error for the release of a lock that the caller does not hold.
+
+    A primitive cannot always tell whether the caller ever held it. A ``with`` block can, and raises GrantLost instead.
+    """
+    error = RuntimeError(text)
+    vars(error)["is_not_held"] = True
+    return error
+
+
+class ObjectHeld(ConcoordError):
+    """The object was not deleted or reset, because somebody holds a lock, a permit or a delivery of it."""
+
+
 class QuorumLost(ConcoordError):
     """No leader was found, and the call was not proposed; the message says why. Safe to retry once a leader exists."""
 

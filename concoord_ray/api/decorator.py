@@ -73,7 +73,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
-from concoord_ray.runtime.signatures import method_help, wait_parameters
+from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:
@@ -214,8 +214,7 @@ def _encoded_class(cls: type) -> _EncodedClass:
             )
         else:  # A handle looks up the docstrings of this package's own classes locally.
             about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
-        about = msgspec.structs.replace(about, waits=wait_parameters(cls, methods))
-        last = _last_encoded[cls] = _EncodedClass(encoded, methods, about)
+        last = _last_encoded[cls] = _EncodedClass(encoded, methods, with_declarations(about, cls, methods))
     return last
 
 

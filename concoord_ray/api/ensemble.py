@@ -525,13 +525,17 @@ def _positive(number: Any) -> int:
     return number
 
 
-def delete(target: str | Handle[Any] | Typed, *, namespace: str | None = None, ensemble: str | None = None) -> None:
+def delete(
+    target: str | Handle[Any] | Typed, *, force: bool = False, namespace: str | None = None, ensemble: str | None = None
+) -> None:
     """Delete an object, given by name or handle. Waiting and later calls to it fail with NoSuchObject.
 
-    Raises NoSuchObject if there is none.
+    Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
+    same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
+    GrantLost. Raises NoSuchObject if there is no such object.
     """
     handle = handle_of(target, ensemble, namespace)
-    handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1]))
+    handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1], bool(force)))
 
 
 def resume(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Container, Coroutine, Generator, Mapping
+from collections.abc import Coroutine, Generator, Mapping
 from inspect import Signature
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
 
@@ -19,8 +19,8 @@ from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
-from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, checked_timeout
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner
+from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.cluster import records
@@ -28,10 +28,9 @@ from concoord_ray.cluster.attachment import Attachment, attachment_to, attachmen
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
-from concoord_ray.pickling.values import Placeholder, Reference, encode_arguments
+from concoord_ray.pickling.values import Placeholder, Reference
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
@@ -68,7 +67,7 @@ class Method(Generic[P, R]):
     class, also in processes without that class.
     """
 
-    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_owner", "_timeout_s")
+    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_timeout_s")
     __doc__ = _Doc(__doc__)
 
     def __init__(
@@ -77,7 +76,6 @@ class Method(Generic[P, R]):
         name: str,
         flags: int,
         timeout_s: float | None = None,
-        owner: str | None = None,
         key: str | None = None,
     ) -> None:
         self._handle = handle
@@ -87,8 +85,6 @@ class Method(Generic[P, R]):
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
         self._key = key
         self._timeout_s = timeout_s
-        #: The owner of this method's calls. If it is None, the thread or task that makes a call owns that call.
-        self._owner = owner
 
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
@@ -146,15 +142,11 @@ class Method(Generic[P, R]):
         if idempotency_key is not None:
             check_key(idempotency_key, self._name, self._flags)
         timeout_s, key = checked_timeout(timeout) or self._timeout_s, idempotency_key or self._key
-        return type(self)(self._handle, self._name, self._flags, timeout_s, self._owner, key)
+        return type(self)(self._handle, self._name, self._flags, timeout_s, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
-
-    def of_caller(self) -> Method[P, R]:
-        """Return this method with the current thread or task as the owner of all its calls, whoever makes them."""
-        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner(), self._key)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
@@ -173,7 +165,7 @@ class Method(Generic[P, R]):
 
         The owner is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        return self._aio(args, kwargs, self._owner or current_owner())
+        return self._aio(args, kwargs, current_owner())
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str) -> R:
         if args or kwargs:
@@ -250,15 +242,14 @@ class Method(Generic[P, R]):
 
         ``owner`` owns the call; by default the current thread or task does.
         """
-        owner = owner or self._owner or current_owner()
+        owner = owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
+        encoded = sent_arguments(self._flags, args, kwargs, used)
         if self._key is None:
-            return Call(self._object_id, self._name, owner, encode_arguments(args, kwargs, used))
-        encoded, info = encode_arguments(args, kwargs, used), self._handle.concoord_info()
-        return Call(
-            self._object_id, self._name, owner, encoded, (), call_key(self._key, info, self._name, args, kwargs)
-        )
+            return Call(self._object_id, self._name, owner, encoded)
+        key = call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
+        return Call(self._object_id, self._name, owner, encoded, (), key)
 
 
 class _GivingBack(Method[P, R]):
@@ -301,36 +292,7 @@ class _Iter(Method[..., Any]):
         return self._handle if result is None else result
 
 
-class _ByReceipt(Method[..., Any]):
-    """A ``WorkQueue`` method with a ``Delivery`` argument. Only the delivery's receipt is sent.
-
-    The delivery's item is left out: it may be large, or its consumer may have changed it so that it cannot be pickled.
-    """
-
-    __slots__ = ()
-    __doc__ = _Doc(__doc__)
-
-    @override
-    def _command(self, client: Client, args: tuple[Any, ...], kwargs: dict[str, Any], *more: Any, **how: Any) -> Call:
-        def short(argument: Any) -> Any:
-            return argument.receipt if isinstance(argument, Delivery) else argument
-
-        named = {name: short(argument) for name, argument in kwargs.items()}
-        return super()._command(client, tuple(map(short, args)), named, *more, **how)
-
-
-class _GivingBackByReceipt(_ByReceipt, _GivingBack[..., Any]):
-    """The ``ack`` or ``nack`` of a work queue."""
-
-    __slots__ = ()
-    __doc__ = _Doc(__doc__)
-
-
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
-    info = handle.concoord_info()
-    # Only this package's classes have no ``about.module``, so a user's class called WorkQueue does not match.
-    if name in ("ack", "nack", "extend") and info.class_name == "WorkQueue" and not info.about.module:
-        return (_GivingBackByReceipt if flags & MethodFlag.GIVES_BACK else _ByReceipt)(handle, name, flags)
     kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
     return kind(handle, name, flags)
 
@@ -404,7 +366,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
             for other, others in self._info.methods.items():
                 if others & MethodFlag.GIVES_BACK:
                     self.__dict__.setdefault(other, _method(handle, other, others))
-        made: Any = IN_CALLER[name](handle) if flags & MethodFlag.IN_CALLER else _method(handle, name, flags)
+        made: Any = handle.concoord_in_caller(name) if flags & MethodFlag.IN_CALLER else _method(handle, name, flags)
         self.__dict__[name] = made
         return cast("Method[..., Any]", made)
 
@@ -428,6 +390,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_reference(self) -> tuple[str, int]:
         return self._ensemble, self._info.object_id
 
+    @override
     def concoord_info(self) -> ObjectInfo:
         """Return this handle's cached ``ObjectInfo``: its object's id, name, class and methods."""
         return self._info
@@ -446,15 +409,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
         object.__setattr__(self, "__class__", type(other))
 
     @override
-    def concoord_methods(self) -> Container[str]:
-        return self._info.methods
-
-    @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
         client, owner = self.concoord_attachment().client, current_owner()
 
         def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-            return Method(self, method, 0, owner=owner)._command(client, args, kwargs)
+            return Method(self, method, 0)._command(client, args, kwargs, owner=owner)
 
         return client, make
 

@@ -9,14 +9,17 @@ from typing_extensions import override
 
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.handle import Handle, Method
-from concoord_ray.client.blocks import ContextManager, Taking
+from concoord_ray.client.blocks import ContextManager, ForWith, Taking
 from concoord_ray.objects import PLAIN, SUBCLASSES
 from concoord_ray.objects.locks import Lock as PlainLock
+from concoord_ray.protocol.commands import BlockCalls
 
 R = TypeVar("R")
 
 _DECORATED: dict[type, Any] = {plain: replicated(subclass) for plain, subclass in SUBCLASSES.items()}
 globals().update({name: _DECORATED[plain] for name, plain in PLAIN.items()})
+
+_ALL_LOCKS = BlockCalls("acquire_all", "release_all", "token", parameters=("timeout", "name", "ttl"))
 
 
 class _Given(Generic[R]):
@@ -90,7 +93,17 @@ class MultiLock(ContextManager):
         """Like ``Lock.release``, with ``token``. If any lock is not held, release the rest and raise RuntimeError."""
         return _Given(self._first.release_all, self._others)
 
+    @property
+    def extend(self) -> _Given[bool]:
+        """Like ``Lock.extend``, with ``seconds`` and ``token``. If any lock is lost, none is extended."""
+        return _Given(self._first.extend_all, self._others)
+
+    @property
+    def holding(self) -> ForWith:
+        """Like ``Lock.holding``, with ``timeout``, ``name`` and ``ttl``."""
+        return ForWith(self._first, "holding", _ALL_LOCKS, (self._others,))
+
     @override
     def concoord_taking(self) -> Taking:
         first: Handle[Any] = self._first
-        return first.concoord_taking_by("acquire_all", "release_all", token=True, args=(self._others,))
+        return first.concoord_taking_by(_ALL_LOCKS, (self._others,), {})

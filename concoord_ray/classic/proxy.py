@@ -19,7 +19,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 
@@ -27,8 +27,8 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.blocks import IN_CALLER, MakeCall, ObjectManager, WaitFor
-from concoord_ray.client.calls import current_owner, name_callers_by
+from concoord_ray.client.blocks import MakeCall, ObjectManager
+from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -206,7 +206,7 @@ class _ProxiedObject(NamedTuple):
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        return Call(self.info.object_id, method, owner, encode_arguments(args, kwargs))
+        return Call(self.info.object_id, method, owner, sent_arguments(self.info.methods.get(method, 0), args, kwargs))
 
 
 class Proxy(ObjectManager, Reference):
@@ -250,6 +250,7 @@ class Proxy(ObjectManager, Reference):
         """Run the object's constructor again with these arguments, for all clients, as one step of the log.
 
         Calls that wait in the object fail with NoSuchObject. If the constructor raises, nothing has changed.
+        Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object.
         """
         arguments = encode_arguments(args, kwargs)
         self._concoord_ask(
@@ -275,8 +276,7 @@ class Proxy(ObjectManager, Reference):
         """Call a method and wait for its result. Raises what the method raised."""
         flags = self._concoord_target.flags.get(method, MethodFlag.PLAIN)
         if flags and flags & MethodFlag.IN_CALLER:
-            how = WaitFor(self._concoord_waits) if method == "wait_for" else IN_CALLER[method](self)
-            return how(*args, **kwargs)
+            return self.concoord_in_caller(method)(*args, **kwargs)
         return self._concoord_ask(lambda target, client: _call(target, client, method, args, kwargs))
 
     def _concoord_submit(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
@@ -330,10 +330,6 @@ class Proxy(ObjectManager, Reference):
         except ConcoordError as error:  # Tracebacks and debuggers call ``repr``, so it must not raise.
             return f"<{type(self).__name__} at {self._concoord_endpoint[0]}: {type(error).__name__}: {error}>"
 
-    def _concoord_waits(self) -> Any:
-        """Return a function that calls the object's ``wait`` method with a ``timeout``, for use by ``WaitFor``."""
-        return lambda *, timeout: self._concoord_call("wait", (), {"timeout": timeout})
-
     # Internal to the package.
 
     @override
@@ -341,8 +337,8 @@ class Proxy(ObjectManager, Reference):
         return self._concoord_target.connection.client.boot.ensemble, self._concoord_target.info.object_id
 
     @override
-    def concoord_methods(self) -> Container[str]:
-        return self._concoord_target.flags
+    def concoord_info(self) -> ObjectInfo:
+        return self._concoord_target.info
 
     @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:

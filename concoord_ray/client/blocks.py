@@ -1,5 +1,8 @@
 """``with`` statements over replicated objects, and other methods that run in the process of the caller.
 
+A block is entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's
+class declares which of its methods a block calls (``runtime.methods.with_block``).
+
 A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
 ``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
 its own. Only the interpreter's stack refers to that function. The interpreter looks it up before it calls
@@ -20,54 +23,95 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from typing_extensions import override
 
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
 from concoord_ray.client.watch import WatchMethod
-from concoord_ray.errors import OutcomeUnknown, SessionExpired
-from concoord_ray.protocol.commands import Call, Command
-from concoord_ray.protocol.deliveries import REASON_CHARACTERS, Delivery
+from concoord_ray.errors import (
+    LOST_BY,
+    CallTimeout,
+    GrantLost,
+    NoSuchObject,
+    OutcomeUnknown,
+    Quarantined,
+    SessionExpired,
+)
+from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
+from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
+from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.runtime.signatures import seconds_of
 
 logger = logging.getLogger(__name__)
 
 
+#: Makes a call from method name and arguments, in the name of one caller.
+MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
+
+#: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
+_PLAIN_BLOCK, _FENCED_BLOCK = BlockCalls("acquire", "release"), BlockCalls("acquire_fenced", "release", "token")
+_GUARDED = int(MethodFlag.GUARDED)
+
+
 class Taking(NamedTuple):
-    """The calls by which a ``with`` block acquires and releases."""
+    """The calls by which a ``with`` block acquires and releases, in the name of one caller."""
 
     client: Client
-    take: Command
-    #: Makes the command that releases the object, from the result of ``take``.
-    giving_back: Callable[[Any], Command]
-    #: Timeout of ``take``.
-    timeout_s: float | None = None
-    #: The method's own timeout, if the arguments of ``take`` include one, as in ``receive(timeout=1)``.
-    wait_s: float | None = None
-    #: Set if the release depends on how the block ends. It makes the command from the result of ``take`` and the
-    #: block's exception, if any. ``giving_back`` is then used only if the block's exit function could not run.
-    finishing: Callable[[Any, BaseException | None], Command] | None = None
+    make: MakeCall
+    calls: BlockCalls
+    #: Arguments of both calls.
+    args: tuple[Any, ...]
+    #: The block's own arguments. ``timeout`` is among them only if it sets a limit.
+    kwargs: Mapping[str, Any]
+    #: Whether the acquire may wait for a ``@when`` guard, which its own ``timeout`` does not limit.
+    is_guarded: bool
+
+    def acquire(self) -> PendingCall:
+        """Return the call that acquires."""
+        wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
+        command = self.make(self.calls.enter, self.args, dict(self.kwargs))
+        return PendingCall(command, False, PARKS, wait_s if self.is_guarded else None, wait_s)
+
+    def is_grant(self, result: Any) -> bool:
+        """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
+        return result is not False and not (self.calls.grant and result == 0)
+
+    def release(self, grant: Any, error: BaseException | None) -> Call:
+        """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
+        calls = self.calls
+        named = {name: self.kwargs[name] for name in calls.shared if name in self.kwargs}
+        if calls.grant:
+            named[calls.grant] = receipt_of(grant)
+        if calls.reports_errors and error is not None:
+            named.update(error=summary_of(error)[:REASON_CHARACTERS], is_interrupted=not isinstance(error, Exception))
+        return self.make(calls.leave, self.args, named)
+
+    def may_have_expired(self) -> bool:
+        """Return whether the grant may have ended by now: it has a time limit, or the lease was not renewed."""
+        is_limited = self.calls.reports_errors or self.kwargs.get("ttl") is not None
+        return is_limited or self.client.tracker.may_have_expired()
 
 
 class _BlockState:
     """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``."""
 
-    #: The client, while the block is entered. It is None before and after.
-    client: Client | None = None
+    #: The block's calls, while the block is entered. It is None before and after.
+    taking: Taking | None = None
     #: Whether a finalizer watches the block's exit function. That is so for a ``with`` statement.
     is_watched = False
     acquire: PendingCall
     #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
     #: so it is executed once even if both start it.
     release: PendingCall | None = None
-    #: ``Taking.finishing``, with the result of the acquire bound as its first argument.
-    finishing: Callable[[BaseException | None], Command] | None = None
+    #: The result of the acquire.
+    grant: Any = None
+    #: Whether the grant may have ended before the block did, as far as this process could tell by itself.
+    is_in_doubt = False
 
     def abandon(self, client: Client) -> None:
         """Start the release, or cancel the acquire if no release is prepared yet. Runs on the client's loop.
@@ -105,8 +149,9 @@ class _ExitFunction:
 class ContextManager:
     """Base of the objects that ``with`` and ``async with`` can enter. A block releases its grant exactly once.
 
-    Leaving a block waits for the release for at most ``quorum_timeout_s``, then logs that it is late. If the block
-    raises an exception, the caller gets that exception even if the release fails.
+    Leaving a block waits for the release for at most ``quorum_timeout_s``. It then logs that the release is late, or
+    raises GrantLost if the grant may have expired during the block. If the block raises an exception, the caller gets
+    that exception even if the release fails.
     """
 
     def __init__(self) -> None:
@@ -134,24 +179,32 @@ class ContextManager:
         return self._enter(taking, self._entering(taking))
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
-        client, release = self._leaving(block, *exception)
+        error = exception[1] if len(exception) > 1 else None
+        client, block, release = self._leaving(block, error)
         try:
-            client.run(release)
+            if release.ending is None:
+                client.run(release)
         except BaseException:
             client.cancel(release)
             raise
-        self._left(release, *exception)
+        self._left(block, release, error)
 
     def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
         """Release the object. The call starts at once, before the result is awaited."""
-        client, release = self._leaving(block, *exception)
-        ended = release.awaitable()
-        client.begin(release)
-        return self._await_end(ended, release, *exception)
+        error = exception[1] if len(exception) > 1 else None
+        client, block, release = self._leaving(block, error)
+        ended = None
+        if release.ending is None:
+            ended = release.awaitable()
+            client.begin(release)
+        return self._await_end(ended, block, release, error)
 
-    async def _await_end(self, ended: Awaitable[None], release: PendingCall, *exception: Any) -> None:
-        await ended
-        self._left(release, *exception)
+    async def _await_end(
+        self, ended: Awaitable[None] | None, block: _BlockState, release: PendingCall, error: BaseException | None
+    ) -> None:
+        if ended is not None:
+            await ended
+        self._left(block, release, error)
 
     if TYPE_CHECKING:
 
@@ -191,40 +244,44 @@ class ContextManager:
             block.is_watched = True
         else:
             block = _BlockState()
-        block.client = taking.client
-        block.acquire = PendingCall(taking.take, False, PARKS, taking.timeout_s, taking.wait_s)
+        block.taking, block.acquire = taking, taking.acquire()
         if block.is_watched:
             taking.client.finalize(leave, partial(block.abandon, taking.client))
         return block
 
     def _entered(self, taking: Taking, block: _BlockState) -> Any:
-        """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result."""
+        """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
+
+        Raises CallTimeout if the result is no grant.
+        """
         ending = block.acquire.ending
         assert ending is not None
         try:
-            result = unpack(ending)
+            grant = unpack(ending)
         except Exception:
             # An item that cannot be unpickled here stays delivered, so that the attempt counts. Cancelling the call
             # would put the item at the front of its queue, again and again.
-            block.acquire.has_raised = taking.finishing is not None
+            block.acquire.has_raised = taking.calls.reports_errors
             raise
-        if taking.finishing is not None:
-            block.finishing = partial(taking.finishing, result)
-        release = PendingCall(taking.giving_back(result), False, GIVES_BACK)
+        if not taking.is_grant(grant):
+            block.acquire.has_raised = True
+            within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
+            raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
+        release = PendingCall(taking.release(grant, _INTERRUPTED), False, GIVES_BACK)
         release.session = ending.session  # In a later session it could release another caller's grant.
-        block.release = release
+        block.release, block.grant = release, grant
         block.acquire.is_taken = True
         if not block.is_watched:
             self._blocks.setdefault(current_owner(), []).append(block)
-        return result
+        return grant
 
-    def _leaving(self, block: _BlockState, *exception: Any) -> tuple[Client, PendingCall]:
-        """Mark a block as left, and return its client and its release call.
+    def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
+        """Mark a block as left, and return its client, its state and its release call, which may have failed already.
 
         If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. The block
         that was last entered by hand is then used instead.
         """
-        if block.client is None:
+        if block.taking is None:
             owner = current_owner()
             if owner not in self._blocks:  # A lock may be released by another thread.
                 if not self._blocks:
@@ -233,27 +290,29 @@ class ContextManager:
             block = self._blocks[owner].pop()
             if not self._blocks[owner]:
                 del self._blocks[owner]
-        client, block.client = block.client, None
-        if client is None or block.release is None:
+        taking, block.taking, release = block.taking, None, block.release
+        if taking is None or release is None:
             raise RuntimeError(f"{self!r} was exited, but was not entered")
+        client = taking.client
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
-        if block.finishing is not None:
-            block.release.command = block.finishing(exception[1] if len(exception) > 1 else None)
-        block.release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
-        return client, block.release
+        assert type(release.command) is Call
+        if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks:
+            block.acquire.has_raised = True  # The grant is back already. A release would add a permit.
+            release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
+        elif taking.calls.reports_errors:
+            release.command = taking.release(block.grant, error)
+        block.is_in_doubt = taking.may_have_expired()
+        release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
+        return client, block, release
 
-    def _left(self, call: PendingCall, *exception: Any) -> None:
-        """Check the result of the release ``call``, and raise its error if it failed.
+    def _left(self, block: _BlockState, release: PendingCall, error: BaseException | None) -> None:
+        """Check the result of the release, and raise its error if it failed.
 
-        If the block itself raised an exception, the error is added to that exception's ``__notes__`` instead. A release
-        that is not confirmed yet (OutcomeUnknown) is only logged.
+        If the block itself raised ``error``, the release's error is added to that exception's ``__notes__`` instead.
         """
-        error = exception[1] if len(exception) > 1 else None
         try:
-            call.result()
-        except OutcomeUnknown as late:
-            logger.warning("%r was not yet released when its with block ended: %s", self, late)
+            self._check_release(block, release)
         except Exception as refusal:
             if error is None:
                 raise
@@ -261,16 +320,32 @@ class ContextManager:
                 error, f"At the end of the with block, releasing {self!r} raised {type(refusal).__name__}: {refusal}"
             )
 
+    def _check_release(self, block: _BlockState, release: PendingCall) -> None:
+        """Raise the release's error; as GrantLost if it shows that the grant had ended, or may have."""
+        try:
+            release.result()
+        except OutcomeUnknown as late:
+            if block.is_in_doubt:
+                raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
+            logger.warning("%r was not yet released when its with block ended: %s", self, late)
+        except Exception as error:
+            text = f"{self!r} was no longer held at the end of its block: {error}"
+            if type(error) is SessionExpired or (type(error) is NoSuchObject and error.__cause__ is None):
+                raise LOST_BY[type(error)](text) from None
+            if type(error) is RuntimeError and "is_not_held" in vars(error):
+                raise GrantLost(text) from None
+            raise
 
-#: Makes a call from method name and arguments, in the name of one caller.
-MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
+
+#: Stands for the exception of a block whose exit function could not run.
+_INTERRUPTED = KeyboardInterrupt("the with block was interrupted")
 
 
 class ObjectManager(ContextManager):
     """Base of handles and proxies. They can be entered if the object has acquire and release, as in ``threading``."""
 
-    def concoord_methods(self) -> Container[str]:
-        """Return the names of the object's methods."""
+    def concoord_info(self) -> ObjectInfo:
+        """Return the object's id, name, class and methods."""
         raise TypeError(f"{type(self).__name__} does not say which methods it has")
 
     def concoord_caller(self) -> tuple[Client, MakeCall]:
@@ -280,37 +355,24 @@ class ObjectManager(ContextManager):
     @override
     def concoord_taking(self) -> Taking:
         """Use ``acquire_fenced`` if the object has that method, and ``acquire`` otherwise."""
-        methods = self.concoord_methods()
+        methods = self.concoord_info().methods
         if missing := [name for name in ("acquire", "release") if name not in methods]:
             raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
-        is_fenced = "acquire_fenced" in methods
-        return self.concoord_taking_by("acquire_fenced" if is_fenced else "acquire", "release", token=is_fenced)
+        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, (), {})
 
-    def concoord_taking_by(
-        self,
-        take: str,
-        give_back: str,
-        *,
-        token: bool,
-        args: tuple[Any, ...] = (),
-        kwargs: Mapping[str, Any] = MappingProxyType({}),
-        shared: Container[str] = (),
-        timeout: float | None = None,
-    ) -> Taking:
-        """Return the calls for a ``with`` block that acquires by the method ``take`` and releases by ``give_back``.
+    def concoord_taking_by(self, calls: BlockCalls, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Taking:
+        """Return the calls of a ``with`` block, with the caller as their owner. ``Taking`` describes the arguments."""
+        is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
+        return Taking(*self.concoord_caller(), calls, args, kwargs, is_guarded)
 
-        The caller is the owner of both calls, and both methods get ``args``. ``take`` also gets ``kwargs``, and its
-        call times out after ``timeout`` seconds. ``give_back`` also gets the ``kwargs`` whose names are in ``shared``.
-        If ``token`` is True, the result of ``take`` is passed to ``give_back`` as the keyword argument ``token``.
-        """
-        client, make = self.concoord_caller()
-        back = {name: value for name, value in kwargs.items() if name in shared}
-        return Taking(
-            client,
-            make(take, args, dict(kwargs)),
-            lambda result: make(give_back, args, {**back, "token": result} if token else back),
-            checked_timeout(timeout),
-        )
+    def concoord_in_caller(self, name: str) -> Any:
+        """Return a method that runs in this process, as the object's class has declared it."""
+        how = self.concoord_info().about.in_caller.get(name)
+        if how is None:  # The object is of an earlier release, and frozen since then.
+            raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
+        if isinstance(how, BlockCalls):
+            return ForWith(self, name, how)
+        return WaitFor(self) if isinstance(how, WaitLoop) else WatchMethod(self)
 
 
 def checked_timeout(timeout: Any) -> float | None:
@@ -326,7 +388,7 @@ def checked_timeout(timeout: Any) -> float | None:
     if not 0 < limit <= threading.TIMEOUT_MAX:
         raise ValueError(
             f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, "
-            f"or None for no limit. To try a lock without waiting, call acquire(blocking=False)."
+            f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
         )
     return float(limit)
 
@@ -340,16 +402,6 @@ def _add_note(error: BaseException, note: str) -> None:
 
 
 # Methods that run in the caller's process, by means of the object's other methods.
-
-
-class Waits(Protocol):
-    """The ``wait`` method of a condition."""
-
-    def __call__(self, *, timeout: float | None) -> Any:
-        """Wait for a notification, and block the thread meanwhile."""
-
-    def aio(self, *, timeout: float | None) -> Coroutine[Any, Any, Any]:
-        """Wait for a notification, for asyncio."""
 
 
 class _TimeLeft:
@@ -370,30 +422,27 @@ class _TimeLeft:
 
 
 class WaitFor:
-    """The ``wait_for`` method of a condition.
+    """The ``wait_for`` method of a condition."""
 
-    ``wait_of_caller`` returns the condition's ``wait`` method, with the calling thread or task as its owner.
-    """
-
-    def __init__(self, wait_of_caller: Callable[[], Waits]) -> None:
-        self._wait_of_caller = wait_of_caller
+    def __init__(self, condition: ObjectManager) -> None:
+        self._condition = condition
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
-        wait, deadline = self._wait_of_caller(), _TimeLeft(timeout)
+        (client, make), deadline = self._condition.concoord_caller(), _TimeLeft(timeout)
         result = predicate()
         while not result:
             left_s = deadline.left_s()
             if left_s is not None and left_s <= 0:
                 break
-            if wait(timeout=left_s) is False:
+            if client.call(make("wait", (), {"timeout": left_s}), flags=PARKS, wait_s=seconds_of(left_s)) is False:
                 return predicate()
             result = predicate()
         return result
 
     def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
         """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
-        return self._loop(self._wait_of_caller(), predicate, _TimeLeft(timeout))
+        return self._loop(*self._condition.concoord_caller(), predicate, _TimeLeft(timeout))
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
@@ -402,13 +451,14 @@ class WaitFor:
             "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
         )
 
-    async def _loop(self, wait: Waits, predicate: Callable[[], Any], deadline: _TimeLeft) -> Any:
+    async def _loop(self, client: Client, make: MakeCall, predicate: Callable[[], Any], deadline: _TimeLeft) -> Any:
         result = await _value(predicate)
         while not result:
             left_s = deadline.left_s()
             if left_s is not None and left_s <= 0:
                 break
-            if await wait.aio(timeout=left_s) is False:
+            wait = make("wait", (), {"timeout": left_s})
+            if await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s)) is False:
                 return await _value(predicate)
             result = await _value(predicate)
         return result
@@ -422,13 +472,13 @@ async def _value(predicate: Callable[[], Any]) -> Any:
 class Acquisition(ContextManager):
     """The result of ``lock.holding(...)`` and the like, for ``with``. It can be entered again and again."""
 
-    def __init__(self, shown: str, taking: Callable[[], Taking]) -> None:
+    def __init__(self, target: object, taking: Callable[[], Taking]) -> None:
         super().__init__()
-        self._shown = shown
+        self._target = target
         self._taking = taking
 
     def __repr__(self) -> str:
-        return self._shown
+        return repr(self._target)
 
     @override
     def concoord_taking(self) -> Taking:
@@ -436,73 +486,37 @@ class Acquisition(ContextManager):
 
 
 class ForWith:
-    """A handle's method that returns a context manager, such as ``lock.holding``.
+    """A method whose result is for ``with``, such as ``lock.holding``. Both calls of its block get ``args``."""
 
-    Entering the context manager calls the object's method ``take``, and leaving it calls ``give_back``.
-    """
-
-    def __init__(self, handle: Any, name: str, take: str, give_back: str, **how: Any) -> None:
-        """``how`` has further arguments for ``ObjectManager.concoord_taking_by``."""
-        self._handle = handle
+    def __init__(self, target: ObjectManager, name: str, calls: BlockCalls, args: tuple[Any, ...] = ()) -> None:
+        self._target = target
         self._name = name
-        self._take = take
-        self._give_back = give_back
-        self._how = how
+        self._calls = calls
+        self._args = args
 
-    def __call__(self, timeout: float | None = None, **kwargs: Any) -> Acquisition:
+    def __call__(self, timeout: Any = None, **kwargs: Any) -> Acquisition:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
-        taking_by, how = self._handle.concoord_taking_by, {**self._how, "kwargs": kwargs, "timeout": timeout}
-        return Acquisition(
-            f"<{self._name} of {self._handle!r}>", partial(taking_by, self._take, self._give_back, **how)
-        )
+        name, parameters = self._name, self._calls.parameters
+        if unknown := next((each for each in kwargs if each not in parameters), None):
+            raise TypeError(
+                f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(parameters)}. To try "
+                f"without waiting, write {name}(timeout=0)."
+            )
+        if timeout is not None:
+            limit: Any = timeout
+            if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
+                raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
+            if not 0 <= limit <= threading.TIMEOUT_MAX:
+                raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
+            kwargs["timeout"] = float(limit)
+        taking = partial(self._target.concoord_taking_by, self._calls, self._args, kwargs)
+        return Acquisition(self._target, taking)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. This method is only for ``with`` blocks, so it has no ``.remote()`` or ``.aio()``."""
         raise TypeError(
-            f"{self._name}() is entered in this process, by with or async with. Without a block, use {self._take} and "
-            f"{self._give_back}."
+            f"{self._name}() is entered in this process, by with or async with. Without a block, use "
+            f"{self._calls.enter} and {self._calls.leave}."
         )
 
     aio = remote
-
-
-class _Processing(ForWith):
-    """The ``processing`` method of a work queue."""
-
-    def __init__(self, handle: Any) -> None:
-        super().__init__(handle, "processing", "receive", "ack")
-
-    @override
-    def __call__(self, timeout: float | None = None) -> Acquisition:  # type: ignore[override]
-        """Return a context manager that receives an item, and waits for at most ``timeout`` seconds."""
-        return Acquisition(f"<processing of {self._handle!r}>", partial(self._taking, timeout))
-
-    def _taking(self, timeout: float | None) -> Taking:
-        client, make = self._handle.concoord_caller()
-
-        def nack(delivery: Delivery[Any], reason: str = "the with block was interrupted") -> Any:
-            return make("nack", (delivery.receipt,), {"reason": reason[:REASON_CHARACTERS]})
-
-        def finish(delivery: Delivery[Any], error: BaseException | None) -> Any:
-            return make("ack", (delivery.receipt,), {}) if error is None else nack(delivery, summary_of(error))
-
-        return Taking(client, make("receive", (timeout,), {}), nack, wait_s=seconds_of(timeout), finishing=finish)
-
-
-def _holding(handle: Any) -> ForWith:
-    is_fenced = "acquire_fenced" in handle.concoord_methods()
-    return ForWith(
-        handle, "holding", "acquire_fenced" if is_fenced else "acquire", "release", token=is_fenced, shared=("n",)
-    )
-
-
-#: Methods that run in the caller, by name. Each value is a function that builds the method for a given handle.
-IN_CALLER: dict[str, Callable[[Any], Any]] = {
-    "holding": _holding,
-    "leading": lambda handle: ForWith(handle, "leading", "campaign", "resign", token=True),
-    "processing": _Processing,
-    "read": lambda handle: ForWith(handle, "read", "acquire_read", "release_read", token=False),
-    "wait_for": lambda handle: WaitFor(handle.wait.of_caller),
-    "watch": WatchMethod,
-    "write": lambda handle: ForWith(handle, "write", "acquire_write", "release_write", token=False),
-}

@@ -22,7 +22,7 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import decode_exception, error_text
-from concoord_ray.pickling.values import decode, mentions_objects
+from concoord_ray.pickling.values import decode, encode_arguments, mentions_objects
 from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
@@ -37,6 +37,7 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
+from concoord_ray.protocol.deliveries import receipt_of
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.wire import Result
@@ -44,6 +45,7 @@ from concoord_ray.runtime.introspection import text_of
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
+_BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
@@ -209,6 +211,13 @@ class PendingCall:
             raise
         self.is_taken = True
         return result
+
+
+def sent_arguments(flags: int, args: tuple[Any, ...], kwargs: dict[str, Any], used: list[Any] | None = None) -> bytes:
+    """Encode the arguments for a method with these flags, and append any handles among them to ``used``."""
+    if flags & _BY_RECEIPT:
+        args, kwargs = tuple(map(receipt_of, args)), {name: receipt_of(each) for name, each in kwargs.items()}
+    return encode_arguments(args, kwargs, used)
 
 
 # Results: a ``Reply`` or a failure becomes a value or an exception.

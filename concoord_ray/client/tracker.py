@@ -45,6 +45,7 @@ from concoord_ray.client.gateway import GatewayClient
 from concoord_ray.client.leader_client import LeaderClient
 from concoord_ray.client.session import ClientSession, Ending, Key
 from concoord_ray.errors import (
+    LOST_BY,
     CallCancelled,
     CallTimeout,
     ConcoordError,
@@ -273,6 +274,11 @@ class CallTracker(LeaderClient):
         session = self._session
         return None if session is None else session.id
 
+    def may_have_expired(self) -> bool:
+        """Return whether the session has ended, or may have, since its lease was not renewed in time."""
+        session = self._session
+        return session is None or session.may_be_lost(time.monotonic())
+
     def number(self, call: PendingCall) -> Entry | None:
         """Give a call its seq, and return its entry.
 
@@ -331,7 +337,7 @@ class CallTracker(LeaderClient):
             self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent)
         elif call.session or self._must_report_loss:
             call.state, self._must_report_loss = DONE, False
-            call.fail(SessionExpired(_LOST if call.session else _EXPIRED))
+            call.fail(_expiry_for(call, _LOST if call.session else _EXPIRED))
         elif call.state is not DONE:
             call.state, self._queued[call], self.newest = QUEUED, None, call
             self.open_session()
@@ -391,6 +397,10 @@ class CallTracker(LeaderClient):
             call.state, call.entry, call.may_be_sent, self._refused[call] = QUEUED, None, False, None
             self.open_session()
             return
+        if is_refused_as(reply, SessionExpired):
+            call.fail(_expiry_for(call, decode_refusal(reply.payload).message))
+        elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
+            call.end(_TRUE)
         call.end(reply)
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
         if may_be_granted and not call.flags & GIVES_BACK:
@@ -662,3 +672,8 @@ class CallTracker(LeaderClient):
         logger.critical("the connection to ensemble %r failed", self.participant.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
+
+
+def _expiry_for(call: PendingCall, text: str) -> ConcoordError:
+    """Return the error for a call whose session has expired. For a release it is also a GrantLost."""
+    return (LOST_BY[SessionExpired] if call.flags & GIVES_BACK else SessionExpired)(text)

@@ -63,10 +63,9 @@ _TASK_ENDED = CallCancelled(
     "permit or delivery. Make the call in the task or actor that is to hold it."
 )
 _TIMED_OUT = CallTimeout("The call timed out; it was cancelled, and had no effect: a retry is safe.")
-_WAITS_NO_MORE = CallTimeout(
-    "The call timed out; it is no longer waiting. What its method did before waiting remains in effect: "
-    "Condition.wait has released its lock. A retry is safe if the method only waits, as acquire does. To reacquire "
-    "the lock after a timeout, pass the timeout to the method: wait(timeout=...)."
+_WAITS_NO_MORE = (
+    "The call timed out; it is no longer waiting. A retry is safe if the method only waits, as acquire does: what it "
+    "did before it began to wait remains in effect."
 )
 
 
@@ -330,7 +329,9 @@ class Calls(Host):
         """Cancel a call of a session, as far as that is still possible (Rule R7)."""
         seq = command.seq
         waiter = session.parked.get(seq)
-        timeout = _WAITS_NO_MORE if command.timed_out and waiter is not None and has_run(waiter) else _TIMED_OUT
+        timeout = _TIMED_OUT
+        if command.timed_out and waiter is not None and has_run(waiter):
+            timeout = CallTimeout(f"{_WAITS_NO_MORE} {waiter.primitive._AFTER_CANCELLATION}".rstrip())
         told = refuse(timeout if command.timed_out else _CANCELLED)
         if waiter is not None:
             self.withdraw((waiter,))

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from concoord_ray.config import Config
-from concoord_ray.errors import NoSuchObject, ObjectExists, Overloaded, ProtocolViolation
+from concoord_ray.errors import NoSuchObject, ObjectExists, ObjectHeld, Overloaded, ProtocolViolation
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import is_suspended
 from concoord_ray.machine.quarantine import Quarantines
+from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
+    FIRST_EDITION,
     Construct,
     Create,
     Delete,
@@ -24,7 +26,8 @@ from concoord_ray.protocol.commands import (
     Verdict,
 )
 from concoord_ray.protocol.marker import mark
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.store.groups import Record, owner_of
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import no_such_id, raised, refuse, value
 from concoord_ray.store.upgrade import is_known
@@ -54,6 +57,8 @@ class Lifecycle:
         creation = state.objects.creation_again(command)
         if isinstance(creation, Answer):
             return self._calls.note_error(command.object_id, "__init__", creation)
+        if state.edition > FIRST_EDITION and (held := self._if_held(command.object_id, "Wait for its release")):
+            return held
         mark(command.object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
         answer = self._create(session, seq, creation)
         if answer.outcome is not Outcome.VALUE:
@@ -104,6 +109,9 @@ class Lifecycle:
 
     def delete(self, command: Delete) -> Answer:
         """Delete an object, and the nameless objects that only it referred to."""
+        advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
+        if not command.force and (held := self._if_held(command.object_id, advice)):
+            return held
         if not self._delete((command.object_id,)):
             text = f"The object with id {command.object_id} does not exist, or was deleted already."
             return refuse(NoSuchObject(text))
@@ -148,6 +156,29 @@ class Lifecycle:
         elif command.name is None:
             calls.state.keepers.begin(session.id, context.object_id)
         return answer
+
+    def _if_held(self, object_id: int, advice: str) -> Answer | None:
+        """Return a refusal if somebody holds a grant of the object, and None otherwise."""
+        record = self._calls.state.objects.record(object_id)
+        if record is None or (holder := next(self._holders(record), None)) is None:
+            return None
+        text = f"{named(record.info)} is held by {self._calls.describe(holder)}, so nothing was changed. {advice}."
+        return refuse(ObjectHeld(text))
+
+    def _holders(self, record: Record) -> Iterator[int]:
+        """Yield the session of each holder of a grant of an object."""
+        sessions, object_id, frozen = self._calls.state.sessions, record.info.object_id, record.group.frozen
+        if frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
+            for scope, primitive in () if frozen.new_ids else frozen.holdings:
+                session = sessions.get(scope.session)
+                if owner_of(primitive) == object_id and session is not None and scope.task not in session.ended_tasks:
+                    yield session.id
+            return
+        in_use = (each for session in sessions.values() for held in session.holdings.values() for each in held)
+        primitives = [each for each in in_use if each.object_id == object_id]
+        if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
+            primitives.append(record.instance)
+        yield from (held.owner.session for each in primitives for held in each._held()[1])
 
     def _too_many(self) -> Answer:
         count, limit = len(self._calls.state.objects), self._config.max_objects

@@ -69,6 +69,13 @@ def time_limit_s(seconds: float | None, name: str) -> float | None:
     return None if seconds is None else duration_s(seconds, name)
 
 
+def extension_s(seconds: float) -> float:
+    """Check and return the argument of ``extend``, like ``duration_s``. Here 0 is refused."""
+    if duration_s(seconds, "seconds") == 0:
+        raise ValueError(f"seconds={seconds!r}: give a positive number of seconds. To end the grant, release it.")
+    return float(seconds)
+
+
 def _refuse_none(blocking: bool | None) -> None:
     """Raise TypeError if ``blocking`` is None.
 

@@ -1,5 +1,7 @@
 """The ``ttl`` of locks and permits: the alarms that end grants, and the records of the grants that have expired.
 
+A grant that ``force_release`` has taken from its holder counts as expired too.
+
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
 holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 
@@ -15,6 +17,8 @@ from typing import NamedTuple, Protocol
 
 from typing_extensions import override
 
+from concoord_ray.errors import GrantLost
+from concoord_ray.objects.arguments import extension_s
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
@@ -23,13 +27,20 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 #: limit, the records of a holder that never calls ``release`` would pile up.
 _MOST_EXPIRED = 10_000
 
-LATE_RELEASE = (
-    "this release is too late: the grant's ttl was over, and another caller may have had it since. Give a longer ttl, "
-    "or call lost() to learn of the loss in time"
-)
+TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
 
 
-@stored("Claim")
+def too_late(action: str, why: str) -> GrantLost:
+    """Return the error for an ``action``, such as "release", by a caller whose grant has ended."""
+    return GrantLost(f"This {action} is too late, and another caller may have had the grant since: {why}.")
+
+
+def no_ttl() -> RuntimeError:
+    """Return the error for the extension of a grant that never expires."""
+    return RuntimeError("cannot extend a grant without a ttl: it lasts until it is released. Acquire it with ttl=")
+
+
+@stored("Claim", version=2)
 class Claim(NamedTuple):
     """A grant that its owner has not released yet, whether or not it has expired."""
 
@@ -38,6 +49,8 @@ class Claim(NamedTuple):
     number: int
     #: The number of permits, or how many times the lock was acquired.
     amount: int = 1
+    #: Why the grant has ended, if it has.
+    why: str = TTL_OVER
 
 
 class Expiring(Protocol):
@@ -53,7 +66,7 @@ class Expiring(Protocol):
 class Expiries(Primitive):
     """The ``ttl`` alarms and the expired grants of one lock or semaphore.
 
-    The lock or semaphore creates this object at its first grant with a ``ttl``. The class is a ``Primitive`` so that it
+    The lock or semaphore creates this object when it first needs it. The class is a ``Primitive`` so that it
     gets its own hooks: ``_rings`` when a ``ttl`` is over, and ``_release_scope`` when an expired grant's holder ends.
     """
 
@@ -77,15 +90,22 @@ class Expiries(Primitive):
             del self._running[alarm]
             alarm.deadline_ns = None
 
+    def extend(self, numbers: Iterable[int], seconds: float) -> None:
+        """Let those of these grants that have a ``ttl`` expire ``seconds`` from now."""
+        current().effects.changing()
+        for claim in [self._running[self._alarms[each]] for each in numbers if each in self._alarms]:
+            self.stop(claim.number)
+            self.start(claim.owner, claim.number, seconds)
+
     def first_due(self, numbers: Iterable[int]) -> int | None:
         """Return the number of the grant among ``numbers`` that expires first, or None if none has a ``ttl``."""
         alarms = self._alarms
         timed = (each for each in numbers if each in alarms) if alarms else ()
         return min(timed, key=lambda each: alarms[each].deadline_ns or 0, default=None)
 
-    def has_expired(self, number: int) -> bool:
-        """Return whether the grant with this number has expired, and is still remembered."""
-        return any(number in claims for claims in self._expired.values())
+    def expired(self, number: int) -> Claim | None:
+        """Return the grant with this number if it has expired, and is still remembered."""
+        return next((claims[number] for claims in self._expired.values() if number in claims), None)
 
     def late(self, owner: Owner, live: Iterable[Claim], amount: int = 1) -> list[Claim]:
         """Match a release of ``amount`` by ``owner`` to grants, and return the matched grants that have expired.
@@ -129,17 +149,39 @@ class Expiries(Primitive):
             effects.holds_no_more(claim.owner.scope, self)
         return claim.amount
 
+    def remember(self, claim: Claim) -> None:
+        """Record a grant that has ended, until its holder tries to release it."""
+        claims = self._expired.setdefault(claim.owner.scope, {})
+        claims[claim.number] = claim
+        if len(claims) > _MOST_EXPIRED:
+            del claims[next(iter(claims))]
+        current().effects.holds(claim.owner.scope, self)
+
     @override
     def _rings(self, alarm: Alarm) -> None:
-        owner, number, _ = self._running[alarm]
+        owner, number, *_ = self._running[alarm]
         self.stop(number)
         if amount := self._granter._expire(owner, number):
-            claims = self._expired.setdefault(owner.scope, {})
-            claims[number] = Claim(owner, number, amount)
-            if len(claims) > _MOST_EXPIRED:
-                del claims[next(iter(claims))]
-            current().effects.holds(owner.scope, self)
+            self.remember(Claim(owner, number, amount))
 
     @override
     def _release_scope(self, scope: Scope) -> None:
         self._expired.pop(scope, None)
+
+
+def extend_callers(expiries: Expiries | None, live: Iterable[Claim], seconds: float) -> bool:
+    """Extend the caller's grants among ``live``, or those of its scope if it has none, and return True.
+
+    Raises GrantLost if the caller's newest grant has expired or there is none, and RuntimeError if none has a ``ttl``.
+    """
+    owner, seconds = current().owner, extension_s(seconds)
+    claims = [each for each in live if each.owner.scope == owner.scope]
+    if expiries is not None and expiries.late(owner, claims):
+        raise too_late("extension", TTL_OVER)
+    if not claims:
+        raise too_late("extension", "the caller's process or Ray task holds nothing here")
+    numbers = [each.number for each in claims if each.owner == owner] or [each.number for each in claims]
+    if expiries is None or expiries.first_due(numbers) is None:
+        raise no_ttl()
+    expiries.extend(numbers, seconds)
+    return True

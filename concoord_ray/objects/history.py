@@ -23,6 +23,7 @@ from concoord_ray.errors import HistoryLost
 from concoord_ray.objects.arguments import wait_timeout_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer
 from concoord_ray.protocol.changes import Change, Watch
+from concoord_ray.protocol.commands import WatchLoop
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
@@ -177,7 +178,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
     _history: History | None = None
 
     @method
-    @in_caller
+    @in_caller(WatchLoop())
     def watch(self, after: int | None = None, *, timeout: float | None = None) -> Watch[K, V]:
         """Return an iterator over the object's changes, starting now or after the version ``after``.
 

@@ -40,7 +40,9 @@ from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
+from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.objects.arguments import (
+    extension_s,
     lock_timeout_s,
     time_limit_s,
     wait_timeout_s,
@@ -52,7 +54,8 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
     ignoring_command,
 )
-from concoord_ray.objects.expiries import LATE_RELEASE, Claim, Expiries
+from concoord_ray.objects.expiries import TTL_OVER, Claim, Expiries, extend_callers, no_ttl, too_late
+from concoord_ray.protocol.commands import FIRST_EDITION, WaitLoop
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
@@ -66,6 +69,7 @@ from concoord_ray.runtime.methods import (
     in_caller,
     readonly,
     takes,
+    with_block,
 )
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
@@ -90,6 +94,8 @@ class _LockRequest(NamedTuple):
     ttl_s: float | None = None
 
 
+_FORCED = "force_release() took the lock away"
+_RELEASED = "the lock was released, or its holder's session or Ray task ended"
 _REQUEST, _FENCED_REQUEST = _LockRequest(), _LockRequest(fenced=True)
 
 
@@ -159,8 +165,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         after the caller's process or Ray task has ended without releasing it. During that time only a caller with the
         same ``name`` can get the lock, at once and with a new token. This lets a restarted program take its lock back.
 
-        With ``ttl``, the caller loses the lock that many seconds after the grant, even if its process lives. ``lost``
-        then returns True, and the caller's ``release`` raises RuntimeError instead of freeing another caller's lock.
+        With ``ttl``, the caller loses the lock that many seconds after the grant, even if its process lives, unless it
+        calls ``extend``. ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing
+        another caller's lock.
         """
         current().name_caller(name)
         return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), _with_options(_REQUEST, linger, ttl)))
@@ -181,13 +188,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return self._acquire(lock_timeout_s(blocking, timeout), _with_options(_FENCED_REQUEST, linger, ttl))
 
     @method
-    @in_caller
+    @with_block("acquire_fenced", "release", grant="token")
     def holding(
         self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0, ttl: float | None = None
     ) -> Block[int]:
         """Use as ``with lock.holding(...) as token:``, or with ``async with``, to pass arguments to ``with lock``.
 
-        Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments are those of ``acquire``.
+        Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
+        are those of ``acquire``. The end of the block raises GrantLost if the lock was taken away.
         """
         raise OnlyByHandle
 
@@ -196,11 +204,20 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def release(self, token: int | None = None) -> None:
         """Release the lock.
 
-        Raises RuntimeError if the lock is not held, if ``token`` is not the token of the current grant, or if the
-        ``ttl`` of the caller's grant is over.
+        Raises GrantLost, and releases nothing, if the caller's grant was taken away, or if ``token`` is not the token
+        of the current grant. Otherwise raises RuntimeError if the lock is not held.
         """
         self._leave(token)
         self._admit()
+
+    @method
+    def extend(self, seconds: float, token: int | None = None) -> bool:
+        """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
+
+        The grant is the one with this ``token``, and by default the one that the caller's process holds. Raises
+        GrantLost if that grant is over, and RuntimeError if it has no ``ttl``. A retry is safe.
+        """
+        return DMultiLock([self]).extend(seconds, token)
 
     @method
     @readonly
@@ -215,12 +232,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
         Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
         task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
-        normally. Raises RuntimeError if there is no such grant. If the grant's ``ttl`` has run out already, return True
-        at once, but only until the former holder calls ``release`` or ends: then the lock forgets the expired grant.
+        normally. Raises RuntimeError if there is no such grant. If the grant was taken away already, return True
+        at once, but only until the former holder calls ``release`` or ends: then the lock forgets that grant.
         """
-        if (expiries := self._expiries) is not None and (
-            expiries.late(current().owner, self._claims()) if token is None else expiries.has_expired(token)
-        ):
+        if self._lost_claim(token) is not None:
             return True
         mine = self._holder is not None and self._holder.session == current().session
         if self._holder is None or not (mine if token is None else self._is_current(token)):
@@ -229,11 +244,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     def force_release(self) -> bool:
-        """Take the lock away from its holder, whose token becomes stale. Return False if the lock is not held."""
+        """Take the lock away from its holder, whose ``release`` raises GrantLost. Return False if it is not held."""
         if self._holder is None:
             return False
         effects = current().effects
         effects.changing()
+        if effects.edition > FIRST_EDITION and self._lingering is None:
+            self._expiries = self._expiries or Expiries(self)
+            self._expiries.remember(Claim(self._holder, self._holders_token(), self._depth, _FORCED))
         self._end_grant(taken=True)
         self._token = effects.next_token()
         self._admit()
@@ -273,9 +291,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def release_all(self, others: Iterable[Any], token: int | None = None) -> None:
         """Release this lock and the locks in ``others``.
 
-        If some of the locks are no longer held, release the rest and then raise RuntimeError.
+        If some of the locks are no longer held, release the rest and then raise as ``release`` does.
         """
         DMultiLock([self, *others]).release(token=token)
+
+    @method
+    def extend_all(self, others: Iterable[Any], seconds: float, token: int | None = None) -> bool:
+        """Extend the ``ttl`` of this lock and of the locks in ``others``: either all of them or none."""
+        return DMultiLock([self, *others]).extend(seconds, token)
 
     # Steps that ``DMultiLock`` applies to each of its locks.
 
@@ -283,10 +306,21 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Release the lock without granting it to the next call yet."""
         if self._expiries is not None:
             self._refuse_if_late(self._expiries, token)
-        if self._holder is None:
-            raise RuntimeError("release unlocked lock")
         self._check_token(token)
+        if self._holder is None:
+            raise not_held("release unlocked lock")
         self._end_grant(taken=False)
+
+    def _running_ttl(self, token: int | None) -> Expiries:
+        """Return the record of the grant's ``ttl``, for an extension. Raises the errors of ``extend``."""
+        if (lost := self._lost_claim(token)) is not None:
+            raise too_late("extension", lost.why)
+        holder = self._holder
+        if holder is None or not (holder.session == current().session if token is None else self._is_current(token)):
+            raise too_late("extension", _RELEASED)
+        if self._expiries is None or self._ttl_s is None:
+            raise no_ttl()
+        return self._expiries
 
     def _undo(self, grant: _LockGrant) -> None:
         """Undo the grant of a cancelled call without granting the lock to the next call yet."""
@@ -447,10 +481,19 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _claims(self) -> Iterable[Claim]:
         return () if self._holder is None else (Claim(self._holder, self._holders_token(), self._depth),)
 
+    def _lost_claim(self, token: int | None) -> Claim | None:
+        """Return the grant with this token, or by default the caller's newest grant, if that was taken away."""
+        if self._expiries is None:
+            return None
+        if token is not None:
+            return self._expiries.expired(token)
+        return next(iter(self._expiries.late(current().owner, self._claims())), None)
+
     def _refuse_if_late(self, expiries: Expiries, token: int | None) -> None:
-        """Raise RuntimeError if a release is for a grant that has expired."""
-        if expiries.take_late(current().owner, self._claims()) if token is None else expiries.forget(token, 1):
-            raise RuntimeError(LATE_RELEASE)
+        """Raise GrantLost if a release is for a grant that was taken away."""
+        if (lost := self._lost_claim(token)) is not None:
+            expiries.forget(lost.number, 1)
+            raise too_late("release", lost.why)
 
     def _end_grant(self, *, taken: bool) -> None:
         effects = current().effects
@@ -483,8 +526,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return token in (self._token, self._known_token)
 
     def _check_token(self, token: int | None) -> None:
-        if token is not None and not self._is_current(token):
-            raise RuntimeError(f"stale release: token {token} was followed by token {self._token}")
+        if token is not None and (self._holder is None or not self._is_current(token)):
+            raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         if self._lingering is not None and self._may_take_over(current().owner, request):
@@ -535,10 +578,10 @@ class RLock(Lock):
         """Undo one ``acquire``. Raises RuntimeError if the caller does not own the lock."""
         if self._expiries is not None:
             self._refuse_if_late(self._expiries, token)
+        self._check_token(token)
         call = current()
         if not self._is_owned_by(call.owner):
-            raise RuntimeError("cannot release un-acquired lock")
-        self._check_token(token)
+            raise not_held("cannot release un-acquired lock")
         call.effects.changing()
         self._depth -= 1
         if self._depth == 0:
@@ -616,17 +659,26 @@ class DMultiLock(Primitive):
         """Release all locks, like their own ``release``.
 
         If some of the locks are no longer held, because they were taken away or released, this releases the rest and
-        then raises RuntimeError.
+        then raises GrantLost or RuntimeError, as they do.
         """
         refused = []
         for lock in self._locks:
             try:
                 lock._leave(token)
             except RuntimeError as error:
-                refused.append(str(error))
+                refused.append(error)
         self._admit()
         if refused:
-            raise RuntimeError(f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}")
+            text = f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}"
+            raise GrantLost(text) if any(isinstance(each, GrantLost) for each in refused) else not_held(text)
+
+    @ignoring_command
+    def extend(self, seconds: float, token: int | None = None) -> bool:
+        """Extend the ``ttl`` of all locks, like their own ``extend``. If that raises for any lock, extend none."""
+        seconds = extension_s(seconds)
+        for lock, expiries in [(lock, lock._running_ttl(token)) for lock in self._locks]:
+            expiries.extend([lock._holders_token()], seconds)
+        return True
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
@@ -685,6 +737,11 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     Waiting calls are notified first come, first served.
     """
 
+    _AFTER_CANCELLATION = (
+        "Condition.wait has released its lock. To get the lock back after a timeout, pass the timeout to the method: "
+        "wait(timeout=...)."
+    )
+
     def __init__(self, lock: Any = None) -> None:
         self._lock = RLock() if lock is None else _checked_lock(lock)
         self._queue = WaitQueue()
@@ -706,6 +763,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @gives_back
     def release(self) -> None:
         """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
+        if (expiries := self._lock._expiries) is not None and not self._lock._is_owned_by(current().owner):
+            self._lock._refuse_if_late(expiries, None)
         # Without this check, the end of a ``with`` block around a cancelled wait could release another holder's Lock.
         self._check_owned(current(), "release")
         self._lock.release()
@@ -735,7 +794,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return cast("bool", parked)
 
     @method
-    @in_caller
+    @in_caller(WaitLoop())
     def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()``, which runs in the caller's process, is true; return its last value.
 
@@ -797,7 +856,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     def _check_owned(self, call: CallContext, what: str) -> None:
         if not self._lock._is_owned_by(call.owner):
-            raise RuntimeError(f"cannot {what} un-acquired lock")
+            lost = self._lock._lost_claim(None)
+            raise not_held(f"cannot {what} un-acquired lock") if lost is None else too_late("call", lost.why)
 
     def _notify_first(self) -> None:
         waiter = self._queue.pop()
@@ -893,16 +953,25 @@ class RWLock(ShippedPrimitive):
         self._release(_RWMode.WRITE)
 
     @method
-    @in_caller
+    @with_block("acquire_read", "release_read")
     def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
-        """Use as ``with rw.read():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
+        """Use as ``with rw.read():``, or with ``async with``. Arguments and errors are those of ``Lock.holding``."""
         raise OnlyByHandle
 
     @method
-    @in_caller
+    @with_block("acquire_write", "release_write")
     def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
-        """Use as ``with rw.write():``, or with ``async with``. Raises CallTimeout after waiting ``timeout`` seconds."""
+        """Use as ``with rw.write():``, or with ``async with``. Arguments and errors are those of ``Lock.holding``."""
         raise OnlyByHandle
+
+    @method
+    def extend(self, seconds: float) -> bool:
+        """Let the ``ttl`` of the caller's grant end ``seconds`` from now, and return True, as ``Lock.extend`` does.
+
+        If the calling thread or task has no grant, this applies to the grants of its process or Ray task.
+        """
+        claims = (Claim(owner, hold.number) for owner, hold in self._holds.items())
+        return extend_callers(self._expiries, claims, seconds)
 
     @method
     @awaits_loss
@@ -995,9 +1064,9 @@ class RWLock(ShippedPrimitive):
         owner = current().owner
         hold = self._holds.get(owner)
         if hold is None and self._expiries is not None and self._expiries.forget(self._expired_of(owner)):
-            raise RuntimeError(LATE_RELEASE)
+            raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:
-            raise RuntimeError(f"cannot release a {mode.value} lock that the caller does not hold")
+            raise not_held(f"cannot release a {mode.value} lock that the caller does not hold")
         self._drop(owner)
         self._admit()
 
@@ -1083,11 +1152,11 @@ class Election(Shipped):
         return self._lock.acquire_fenced(timeout=timeout, linger=linger)
 
     @method
-    @in_caller
+    @with_block("campaign", "resign", grant="token")
     def leading(self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0) -> Block[int]:
         """Use as ``with election.leading() as token:`` to wait to lead, and to resign at the end of the block.
 
-        It also works with ``async with``. Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments
+        It also works with ``async with``. ``timeout`` and the errors are those of ``Lock.holding``; the other arguments
         are those of ``campaign``.
         """
         raise OnlyByHandle
@@ -1095,7 +1164,7 @@ class Election(Shipped):
     @method
     @gives_back
     def resign(self, token: int) -> None:
-        """Resign. Raises RuntimeError if the leadership with this token is over already."""
+        """Resign. Raises GrantLost if the leadership with this token is over already."""
         self._lock.release(token=token)
 
     @method

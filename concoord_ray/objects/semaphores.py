@@ -33,7 +33,7 @@ from concoord_ray.objects.bases import (
     Enterable,
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import LATE_RELEASE, Claim, Expiries
+from concoord_ray.objects.expiries import TTL_OVER, Claim, Expiries, extend_callers, too_late
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
@@ -44,9 +44,9 @@ from concoord_ray.runtime.methods import (
     OnlyByHandle,
     awaits_loss,
     gives_back,
-    in_caller,
     readonly,
     takes,
+    with_block,
 )
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
@@ -256,7 +256,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         a BoundedSemaphore. ``inspect()`` shows the caller by its ``name``.
 
         With ``ttl``, the caller loses the permits that many seconds after the grant, even if its process lives.
-        ``lost`` then returns True, and the caller's ``release`` raises RuntimeError instead of freeing other permits.
+        ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing other permits.
         """
         current().name_caller(name)
         if type(blocking) is int and blocking > 1:
@@ -273,13 +273,14 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return parked
 
     @method
-    @in_caller
+    @with_block("acquire", "release", shared=("n",))
     def holding(
         self, timeout: float | None = None, *, n: int = 1, name: str | None = None, ttl: float | None = None
     ) -> Block[bool]:
         """Use as ``with semaphore.holding(...):``, or with ``async with``, to pass arguments to ``with semaphore``.
 
-        Raises CallTimeout after ``timeout`` seconds of waiting; the other arguments are those of ``acquire``.
+        Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
+        are those of ``acquire``. The end of the block raises GrantLost if the permits were taken away.
         """
         raise OnlyByHandle
 
@@ -289,7 +290,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Release ``n`` permits. Raises ValueError if ``n`` is below one.
 
         With ``holders_only``, raises RuntimeError, and releases nothing, if the caller's process or Ray task holds
-        fewer than ``n`` permits. Raises RuntimeError too if the ``ttl`` of some of the permits is over; the rest of
+        fewer than ``n`` permits. Raises GrantLost if the ``ttl`` of some of the permits is over; the rest of
         them are released.
         """
         n, call, expiries = at_least_one(n), current(), self._holdings.expiries
@@ -297,7 +298,16 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if n > late:
             self._release(call, n - late)
         if late:
-            raise RuntimeError(LATE_RELEASE)
+            raise too_late("release", TTL_OVER)
+
+    @method
+    def extend(self, seconds: float) -> bool:
+        """Let the ``ttl`` of the caller's permits end ``seconds`` from now, even if that shortens it, and return True.
+
+        If the calling thread or task holds no permit, this applies to the permits of its process or Ray task. Raises
+        GrantLost if the ``ttl`` is over or no permit is held, and RuntimeError if none has a ``ttl``. A retry is safe.
+        """
+        return extend_callers(self._holdings.expiries, self._holdings.claims(current().owner.scope), seconds)
 
     @method
     @awaits_loss

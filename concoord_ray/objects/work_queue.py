@@ -22,14 +22,24 @@ from typing import Any, Generic, NamedTuple, cast
 
 from typing_extensions import TypeVar, override
 
-from concoord_ray.errors import ShutDown
+from concoord_ray.errors import GrantLost, ShutDown
 from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
-from concoord_ray.runtime.methods import Block, OnlyByHandle, blocking, gives_back, in_caller, readonly, takes, undoable
+from concoord_ray.runtime.methods import (
+    Block,
+    OnlyByHandle,
+    blocking,
+    by_receipt,
+    gives_back,
+    readonly,
+    takes,
+    undoable,
+    with_block,
+)
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
@@ -38,6 +48,8 @@ T = TypeVar("T", default=Any)
 #: When several processes die at once, as when their node fails, the ensemble notices their deaths one by one. It
 #: notices all of them within about this time.
 _ENDING_TOGETHER_S = 1.0
+#: A queue remembers why it took back this many deliveries.
+_MOST_TAKEN_BACK = 1000
 
 
 @stored("WorkItem")
@@ -77,7 +89,35 @@ class _ReceivedWork(NamedTuple):
     receipts: tuple[str, ...]
 
 
-@stored("WorkQueue")
+@stored("TakenBack")
+class _TakenBack:
+    """Why the queue has taken its latest deliveries back, for the receivers that still work on them."""
+
+    __slots__ = ("_forgotten_token", "_reasons")
+
+    def __init__(self) -> None:
+        self._reasons: dict[str, str] = {}
+        #: The highest token in a receipt that was dropped from ``_reasons``.
+        self._forgotten_token = 0
+
+    def add(self, receipt: str, reason: str) -> None:
+        self._reasons[receipt] = reason
+        if len(self._reasons) > _MOST_TAKEN_BACK:
+            del self._reasons[oldest := next(iter(self._reasons))]
+            self._forgotten_token = max(self._forgotten_token, _token_of(oldest))
+
+    def why(self, receipt: str) -> str:
+        """Return why a delivery that is over was taken back, or "" if it is certain that a caller has finished it."""
+        if _token_of(receipt) <= self._forgotten_token:
+            return self._reasons.get(receipt, "it ended too long ago to say why; probably by its visibility timeout")
+        return self._reasons.get(receipt, "")
+
+
+def _token_of(receipt: str) -> int:
+    return int(receipt.rpartition("/")[2])
+
+
+@stored("WorkQueue", version=2)
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
 
@@ -92,6 +132,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
     a key.
     """
+
+    _taken_back: _TakenBack | None = None
 
     def __init__(self, max_attempts: int | None = 5, visibility_timeout: float | None = None, maxsize: int = 0) -> None:
         if max_attempts is not None and whole_number(max_attempts, "max_attempts") < 1:
@@ -202,18 +244,34 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return cast("list[Delivery[T]]", self._receive(at_least_one(n), queue_timeout_s(True, timeout)))
 
     @method
-    @in_caller
+    @with_block("receive", "end_processing", grant="receipt", reports_errors=True)
     def processing(self, timeout: float | None = None) -> Block[Delivery[T]]:
         """Use as ``with queue.processing() as delivery:``, or with ``async with``, to receive an item and finish it.
 
         If the block ends normally, ``ack`` is called. If the block raises, ``nack`` is called, and the exception
-        propagates. Neither call has an effect if the delivery is over by then. Entering the block raises the errors of
-        ``receive``.
+        propagates. You may also finish the delivery yourself, inside the block. Entering the block raises the errors of
+        ``receive``. Its end raises GrantLost if the queue has taken the delivery back, as at its visibility timeout.
         """
         raise OnlyByHandle
 
     @method
     @gives_back
+    def end_processing(self, receipt: str, error: str | None = None, is_interrupted: bool = False) -> None:
+        """Finish the delivery of a ``processing`` block, which calls this at its end with the text of its exception.
+
+        Raises GrantLost if the queue has taken the delivery back.
+        """
+        if receipt not in self._in_flight:
+            if self._taken_back is not None and (why := self._taken_back.why(receipt)):
+                raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {why}.")
+        elif error is None:
+            self.ack(receipt)
+        else:
+            self.nack(receipt, reason=error)
+
+    @method
+    @gives_back
+    @by_receipt
     def ack(self, delivery: Delivery[T] | str) -> bool:
         """Acknowledge a delivery: its item is done, and leaves the queue. Any process may call this.
 
@@ -228,6 +286,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @gives_back
+    @by_receipt
     def nack(self, delivery: Delivery[T] | str, delay: float = 0, *, reason: str = "nack() was called") -> bool:
         """Give up a delivery: its item can be received again after ``delay`` seconds. Any process may call this.
 
@@ -241,6 +300,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
+    @by_receipt
     def extend(self, delivery: Delivery[T] | str, seconds: float) -> bool:
         """Set a delivery's visibility timeout to end ``seconds`` from now, even if that shortens it.
 
@@ -348,7 +408,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """
         for item in list(self._by_scope.get(scope, {}).values()):
             delay_s = _ENDING_TOGETHER_S if item.attempts > 1 and self._receivers else 0
-            self._fail(item, "the receiver's process or Ray task ended", delay_s)
+            self._take_back(item, "the receiver's process or Ray task ended", delay_s)
         self._serve()
 
     @override
@@ -358,7 +418,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._clear_alarm(item)
                 self._ready[item.id] = self._delayed.pop(item.id)
             else:
-                self._fail(item, "the visibility timeout was over")
+                self._take_back(item, "the visibility timeout was over")
         self._serve()
 
     # Items on their way in.
@@ -470,6 +530,12 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             effects.holds_no_more(scope, self)
         item.held = None
         self._clear_alarm(item)
+
+    def _take_back(self, item: _WorkItem, reason: str, delay_s: float = 0) -> None:
+        """Fail a delivery without its receiver's knowledge."""
+        self._taken_back = self._taken_back or _TakenBack()
+        self._taken_back.add(item.receipt, reason)
+        self._fail(item, reason, delay_s)
 
     def _fail(self, item: _WorkItem, reason: str, delay_s: float = 0) -> None:
         """End a delivery that was not acknowledged. Its item gets another attempt, or becomes a dead letter."""

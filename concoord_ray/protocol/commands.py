@@ -155,7 +155,7 @@ class MethodFlag(IntFlag):
     PARKS = 4
     #: Waits for the loss of a grant. If its lease may have expired, the client itself ends the call with True.
     AWAITS_LOSS = 8
-    #: Runs in the caller's process, and calls other methods from there.
+    #: Runs in the caller's process, and calls other methods from there. ``About.in_caller`` says which.
     IN_CALLER = 16
     #: Waits until its guard holds.
     GUARDED = 32
@@ -167,6 +167,8 @@ class MethodFlag(IntFlag):
     PROPERTY = 256
     #: Never parks its caller. The method has ``PARKS`` only so that a cancellation can undo a call's effect.
     NEVER_WAITS = 512
+    #: Needs only the receipt of a ``Delivery`` among its arguments.
+    BY_RECEIPT = 1024
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -236,7 +238,41 @@ class WaitParameters(msgspec.Struct, frozen=True, array_like=True):
     blocks: bool = True
 
 
-@stored("About")
+@stored("BlockCalls")
+class BlockCalls(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Declares a method, such as ``Lock.holding``, that makes a ``with`` block from two other methods."""
+
+    #: The method that gets the grant. It is called with the block's arguments, and refuses by returning False, or 0 in
+    #: place of a token.
+    enter: str
+    #: The method that gives the grant back.
+    leave: str
+    #: The parameter in which ``leave`` gets the result of ``enter``, such as "token". Empty if it has none.
+    grant: str = ""
+    #: The block's arguments that ``leave`` gets too.
+    shared: tuple[str, ...] = ()
+    #: Whether ``leave`` is told of an exception in the block: by ``error``, its text, and by ``is_interrupted``, which
+    #: is True for a cancellation, Ctrl-C and the like.
+    reports_errors: bool = False
+    #: The block's parameters.
+    parameters: tuple[str, ...] = ()
+
+
+@stored("WaitLoop")
+class WaitLoop(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Declares a method that calls ``wait`` until a predicate of the caller holds, as ``Condition.wait_for`` does."""
+
+
+@stored("WatchLoop")
+class WatchLoop(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Declares a method that returns an iterator over the results of ``changes``, as ``Map.watch`` does."""
+
+
+#: The kinds of method that run in the caller's process.
+InCaller = Union[BlockCalls, WaitLoop, WatchLoop]
+
+
+@stored("About", version=2)
 class About(msgspec.Struct, frozen=True, array_like=True):
     """A class's description for processes outside the ensemble."""
 
@@ -254,6 +290,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     python: int = 0
     #: By method name, for the blocking methods whose wait can be limited.
     waits: dict[str, WaitParameters] = {}
+    #: By method name, for the methods that run in the caller's process.
+    in_caller: dict[str, InCaller] = {}
 
 
 class Create(_Command, frozen=True, array_like=True, tag=4):
@@ -303,6 +341,8 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     """Delete an object. Calls parked in it fail with ``NoSuchObject``."""
 
     object_id: int
+    #: Whether to delete it even while somebody holds a grant of it, as release 0.1.0 always did.
+    force: bool = True
 
 
 class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -29,6 +29,11 @@ class Delivery(Generic[T_co]):
     receipt: str
 
 
+def receipt_of(value: Any) -> Any:
+    """Return the receipt of a delivery, and any other value unchanged."""
+    return value.receipt if isinstance(value, Delivery) else value
+
+
 @stored("DeadLetter")
 @dataclass(frozen=True)
 class DeadLetter(Generic[T_co]):

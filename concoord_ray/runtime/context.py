@@ -161,6 +161,8 @@ class Primitive:
 
     #: The id of the replicated object that created this primitive, or 0 if no object did.
     object_id = 0
+    #: What a call has changed by the time that it waits here, for the error of a call that is cancelled by a timeout.
+    _AFTER_CANCELLATION = ""
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
         """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""

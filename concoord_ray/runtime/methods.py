@@ -9,7 +9,7 @@ from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import ConfigurationError, IdempotencyError
-from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo
 from concoord_ray.protocol.tags import stored
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -22,6 +22,7 @@ _IN_CALLER = "__concoord_in_caller__"
 _GIVES_BACK = "__concoord_gives_back__"
 _TAKES = "__concoord_takes__"
 _NEVER_WAITS = "__concoord_never_waits__"
+_BY_RECEIPT = "__concoord_by_receipt__"
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -170,13 +171,47 @@ def awaits_loss(method: _F) -> _F:
     return blocking(method)
 
 
-def in_caller(method: _F) -> _F:
+def by_receipt(method: _F) -> _F:
+    """Mark a method, such as ``ack``, to which callers send a delivery's receipt in place of the ``Delivery``.
+
+    The delivery's item is left out: it may be large, or its consumer may have changed it so that it cannot be pickled.
+    """
+    setattr(method, _BY_RECEIPT, True)
+    return method
+
+
+def in_caller(how: InCaller) -> Callable[[_F], _F]:
     """Mark a method that the handle implements in the caller's process, by calling other methods of the object.
 
-    The implementation is in ``client.blocks.IN_CALLER``. The marked method itself raises ``OnlyByHandle``.
+    The marked method gives only the signature and the docstring, and raises ``OnlyByHandle``.
     """
-    setattr(method, _IN_CALLER, True)
-    return method
+
+    def mark(method: _F) -> _F:
+        setattr(method, _IN_CALLER, how)
+        return method
+
+    return mark
+
+
+def with_block(
+    enter: str, leave: str, *, grant: str = "", shared: tuple[str, ...] = (), reports_errors: bool = False
+) -> Callable[[_F], _F]:
+    """Mark a method, such as ``holding``, whose result is for ``with``. ``BlockCalls`` describes the arguments.
+
+    The marked method's parameters are ``timeout``, and then keywords. All of them are passed to the method ``enter``.
+    """
+
+    def mark(method: _F) -> _F:
+        parameters = tuple(inspect.signature(method).parameters)[1:]
+        return in_caller(BlockCalls(enter, leave, grant, shared, reports_errors, parameters))(method)
+
+    return mark
+
+
+def in_caller_methods(cls: type, methods: Mapping[str, int]) -> dict[str, InCaller]:
+    """Return the declarations of the methods that run in the caller's process, by name."""
+    names = (name for name, flags in methods.items() if flags & MethodFlag.IN_CALLER)
+    return {name: getattr(own_attribute(cls, name), _IN_CALLER) for name in names}
 
 
 class OnlyByHandle(TypeError):
@@ -320,7 +355,9 @@ def method_flags(cls: type) -> dict[str, int]:
             flags |= MethodFlag.PARKS
         if getattr(attribute, _AWAITS_LOSS, False):
             flags |= MethodFlag.AWAITS_LOSS
-        if getattr(attribute, _IN_CALLER, False):
+        if getattr(attribute, _BY_RECEIPT, False):
+            flags |= MethodFlag.BY_RECEIPT
+        if hasattr(attribute, _IN_CALLER):
             flags |= MethodFlag.IN_CALLER
         if getattr(attribute, _GIVES_BACK, False):
             flags |= MethodFlag.GIVES_BACK

@@ -6,18 +6,54 @@ Such a process uses them for ``help(handle.method)``, and to find out how long a
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
 import numbers
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
-from concoord_ray.protocol.commands import Help, MethodFlag, ObjectInfo, Parameter, WaitParameters
-from concoord_ray.runtime.methods import COMMAND, getter, own_attribute
+from msgspec.structs import replace
+
+from concoord_ray.protocol.commands import About, Help, MethodFlag, ObjectInfo, Parameter, WaitParameters
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.methods import COMMAND, getter, in_caller_methods, method_flags, own_attribute, static
+
+_T = TypeVar("_T")
 
 #: Docstrings are cut to this length, because they are sent with every handle.
 _DOC_CHARACTERS = 2_000
 #: A timeout above this many seconds is treated as no limit.
 _LONGEST_TIMEOUT_S = 1e9
+
+
+def with_declarations(about: About, cls: type, methods: Mapping[str, int]) -> About:
+    """Return ``about`` with all that a class declares about these methods, beyond their flags."""
+    return replace(about, waits=wait_parameters(cls, methods), in_caller=in_caller_methods(cls, methods))
+
+
+def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
+    """Return a class's ``methods`` and ``about``, with the methods that it inherits from a shipped class up to date.
+
+    An object outlives the release that created it, and a later release may give its shipped class more methods, or
+    declare them differently.
+    """
+    shipped = next((base for base in cls.__mro__ if str(base.__module__).startswith(f"{PACKAGE}.objects.")), None)
+    if shipped is None:
+        return methods, about
+    flags, declared = _interface(shipped)
+    inherited = [name for name in flags if static(cls.__mro__, name)[0] is static(shipped.__mro__, name)[0]]
+
+    def updated(old: dict[str, _T], new: dict[str, _T]) -> dict[str, _T]:
+        return {**old, **{name: new[name] for name in inherited if name in new}}
+
+    waits, in_caller = updated(about.waits, declared.waits), updated(about.in_caller, declared.in_caller)
+    return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller)
+
+
+@functools.cache
+def _interface(shipped: type) -> tuple[dict[str, int], About]:
+    flags = method_flags(shipped)
+    return flags, with_declarations(About(), shipped, flags)
 
 
 def method_help(cls: type, methods: Iterable[str]) -> dict[str, Help]:

@@ -42,6 +42,7 @@ from concoord_ray.protocol.commands import About
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import functions
+from concoord_ray.runtime.signatures import with_shipped_methods
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
@@ -51,6 +52,8 @@ _BUDGET = 20_000
 _LEVELS = 3
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
+#: The flags of a class's methods by name, and its description.
+_Interface = tuple[dict[str, int], About]
 
 
 class StoredCode(msgspec.Struct, frozen=True):
@@ -87,8 +90,8 @@ class Code:
         self.classes: dict[Any, Any] = {}
         #: Those of ``classes`` that have a full name, by that name.
         self.names: dict[str, Any] = {}
-        #: The method flags and the ``About`` that all objects of the class share.
-        self.interface: tuple[dict[str, int], About] | None = None
+        #: The last argument of ``interface_of``, and its result.
+        self.interface: tuple[_Interface, _Interface] | None = None
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -115,11 +118,16 @@ class Code:
         """Whether this version of Python can run the code."""
         return self.stored.python in (None, PYTHON)
 
-    def interface_of(self, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
-        """Return ``(methods, about)``. To save memory, reuse an equal pair that other objects of the class have."""
-        if self.interface is None or self.interface != (methods, about):
-            self.interface = methods, about
-        return self.interface
+    def interface_of(self, methods: dict[str, int], about: About) -> _Interface:
+        """Return ``(methods, about)``, with this release's shipped methods if the class is loaded.
+
+        To save memory, objects of the class share an equal pair.
+        """
+        if self.cls is None:
+            return methods, about
+        if self.interface is None or (methods, about) not in self.interface:
+            self.interface = (methods, about), with_shipped_methods(self.cls, methods, about)
+        return self.interface[1]
 
     def uses(self, full_name: str) -> bool:
         """Return whether this code includes a class called ``full_name``, or uses that class's installed package."""

@@ -174,6 +174,8 @@ class Group:
             record.instance = instances[object_id]
             record.guards = guards.get(object_id, record.guards)
             record.guards.object_id = object_id
+            methods, about = record.code.interface_of(record.info.methods, record.info.about)
+            record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
         for object_id, each in self.deleted.items():
             self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
         if self.frozen is not None and self.data is not None:

@@ -51,6 +51,7 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.api.determinism import Determinism, Finding, NondeterminismWarning
 from concoord_ray.api.determinism import findings as _findings
+from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.runtime.methods import in_caller, method_flags
 
 T = TypeVar("T")
@@ -613,7 +614,7 @@ class Free:
     def _age(self) -> float:
         return time.time()
 
-    @in_caller
+    @in_caller(WaitLoop())
     def wait_for(self) -> None:
         time.sleep(1)
 

@@ -34,8 +34,8 @@ def test_the_types_of_shipped_objects_describe_the_real_classes() -> None:
 
 
 def test_a_handle_offers_no_hooks_or_steps_of_its_primitive() -> None:
-    public = "acquire acquire_all acquire_fenced force_release holding inspect locked lost release release_all"
-    assert sorted(method_flags(concoord.RLock)) == public.split()
+    public = "acquire acquire_all acquire_fenced extend extend_all force_release holding inspect locked lost release"
+    assert sorted(method_flags(concoord.RLock)) == [*public.split(), "release_all"]
 
 
 class Modules:

@@ -12,7 +12,6 @@ import pytest
 
 from concoord_ray import MultiLock
 from concoord_ray.api.handle import Handle
-from concoord_ray.client.blocks import IN_CALLER
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle
@@ -75,14 +74,6 @@ def test_lock_holding_takes_a_name_and_a_timeout(ensemble: LocalEnsemble, cls: t
         raise AssertionError("another process holds it")
     assert lock.inspect().waiting == ()
     assert holders(lock) == [None]
-
-
-@pytest.mark.parametrize(("cls", "block"), [(Lock, "holding"), (Semaphore, "holding"), (RWLock, "write")])
-def test_a_block_whose_ttl_is_over_raises_at_its_end(ensemble: LocalEnsemble, cls: type, block: str) -> None:
-    lock = ensemble.make(cls)
-    with pytest.raises(RuntimeError, match="too late"), getattr(lock, block)(ttl=1e-9):
-        assert lock.lost() is True
-    assert holders(lock) == []
 
 
 def test_multilock_holds_all_locks_during_the_with_block(ensemble: LocalEnsemble) -> None:
@@ -244,7 +235,5 @@ def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
 
 
 def test_methods_that_run_in_the_caller_need_a_handle() -> None:
-    found = {name for cls in (Election, Lock, RWLock, Semaphore) for name in vars(cls) if name in IN_CALLER}
-    assert found | {"processing", "wait_for", "watch"} == set(IN_CALLER)
     with pytest.raises(OnlyByHandle):
         RWLock().read()

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.errors import GrantLost
 from concoord_ray.objects import (
     Barrier,
     Condition,
@@ -196,11 +197,11 @@ def test_a_lock_can_be_released_with_its_first_token_after_a_wait() -> None:
     between = story.does("n", "acquire_fenced")["n"]
     assert between > token
     story.does("n", "notify", of=condition)
-    assert story.does("n", "release", token=token) == {"n": RuntimeError}
+    assert story.does("n", "release", token=token) == {"n": GrantLost}
     assert story.does("n", "release", token=between) == {"n": None, "a": True}
     (holder,) = story.read("inspect").holders
     assert holder.token > between
-    assert story.does("n", "release", token=between) == {"n": RuntimeError}
+    assert story.does("n", "release", token=between) == {"n": GrantLost}
     assert story.does("a", "release", token=token) == {"a": None}
 
 

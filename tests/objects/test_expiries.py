@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
 from tests.machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
@@ -100,7 +101,7 @@ def test_a_late_release_by_another_thread_of_the_holder_frees_nothing(cls: type)
     story.does("a:1", "acquire", ttl=1)
     story.does("b", "acquire")
     story.waits_for(1)
-    assert (story.does("a:2", "release"), holders(story)) == ({"a:2": RuntimeError}, ["main"])
+    assert (story.does("a:2", "release"), holders(story)) == ({"a:2": GrantLost}, ["main"])
 
 
 def test_a_token_names_an_expired_grant_in_any_process() -> None:
@@ -111,15 +112,72 @@ def test_a_token_names_an_expired_grant_in_any_process() -> None:
     assert story.read("locked") is True
     story.passes(0.5)
     assert story.call("b", "lost", token) is True
-    assert ["too late" in str(story.fails("b", "release", token)) for _ in range(3)] == [True, True, False]
+    assert ["ttl was over" in str(story.fails("b", "release", token)) for _ in range(3)] == [True, True, False]
     assert is_clean(story)
 
 
-def test_a_ttl_does_not_reach_the_grant_after_a_forced_release() -> None:
-    story = Story(Lock)
-    story.call("a", "acquire", ttl=1)
+@pytest.mark.parametrize("cls", [Lock, RLock])
+@pytest.mark.parametrize("ttl", [None, 1])
+def test_after_a_forced_release_the_old_holder_is_told_and_frees_nothing(cls: type, ttl: int | None) -> None:
+    story = RestoredStory(cls)
+    story.call("a", "acquire", ttl=ttl)
     story.call("b", "force_release")
+    story.does("b:next", "acquire")
+    story.passes(2)
+    assert story.call("a", "lost") is True
+    for late in (story.fails("a", "extend", 5), story.fails("a", "release")):
+        assert (type(late), "force_release()" in str(late)) == (GrantLost, True)
+    assert story.does("b:next", "release") == {"b:next": None}
     assert is_clean(story)
+
+
+@EXCLUSIVE
+@pytest.mark.parametrize("renewer", ["a", "a:heartbeat"])
+def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str, release: str, renewer: str) -> None:
+    story = RestoredStory(cls)
+    story.does("a", acquire, ttl=2)
+    story.does("b", acquire, ttl=9)
+    for _ in range(3):
+        assert story.waits_for(1.5) == {}
+        assert story.does(renewer, "extend", 2) == {renewer: True}
+    assert story.does("stranger", "extend", 60) == {"stranger": GrantLost}
+    assert story.waits_for(2) == {"b": True}
+    assert story.does(renewer, "extend", 60) == {renewer: GrantLost}
+    assert story.does("a", release) == {"a": GrantLost}
+    assert story.does("b", "extend", 1) == {"b": True}, "an extension may shorten"
+    story.waits_for(1)
+    assert holders(story) == []
+
+
+@EXCLUSIVE
+def test_a_late_extension_does_not_reach_another_thread_of_the_process(cls: type, acquire: str, release: str) -> None:
+    story = Story(cls)
+    story.does("a:1", acquire, ttl=1)
+    story.does("a:2", acquire, ttl=1)
+    story.waits_for(1)
+    assert story.does("a:1", "extend", 60) == {"a:1": GrantLost}
+
+
+@EXCLUSIVE
+def test_a_bad_extension_changes_nothing(cls: type, acquire: str, release: str) -> None:
+    story = Story(cls)
+    story.call("a", acquire)
+    errors = [type(story.fails("a", "extend", seconds)) for seconds in (1, 0, -1, None)]
+    assert errors == [RuntimeError, ValueError, ValueError, TypeError]
+    story.passes(2)
+    assert holders(story) == ["main"]
+
+
+def test_a_multilock_extends_all_of_its_locks_or_none() -> None:
+    story = RestoredStory(Lock)
+    other = story.session("a").create(Lock)
+    token = story.call("a", "acquire_all", [Handle(other)], ttl=1)
+    assert story.call("b", "extend_all", [Handle(other)], 3, token) is True
+    story.passes(2)
+    assert story.does("b", "force_release", of=other) == {"b": True}
+    assert type(story.fails("a", "extend_all", [Handle(other)], 60)) is GrantLost
+    story.passes(1)
+    assert story.read("locked") is False
 
 
 def test_a_lock_lingers_no_longer_than_its_ttl() -> None:
@@ -157,7 +215,7 @@ def test_the_ttl_of_an_inner_block_leaves_the_outer_permit_alone(inner_s: int) -
     story.call("a", "acquire")
     story.call("a", "acquire", n=2, ttl=5)
     story.passes(inner_s)
-    assert story.does("a", "release", 2) == {"a": None if inner_s < 5 else RuntimeError}
+    assert story.does("a", "release", 2) == {"a": None if inner_s < 5 else GrantLost}
     story.passes(60)
     assert story.read("value") == 2
     story.call("a", "release")
@@ -169,7 +227,7 @@ def test_a_release_that_is_partly_late_frees_the_other_permits() -> None:
     story.call("a", "acquire", ttl=1)
     story.call("a", "acquire", n=2)
     story.passes(1)
-    assert (story.does("a", "release", 3), story.read("value")) == ({"a": RuntimeError}, 3)
+    assert (story.does("a", "release", 3), story.read("value")) == ({"a": GrantLost}, 3)
 
 
 def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +251,7 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
         assert story.read("value") == free
         if who in believed:
             permits, until = believed.pop(who)
-            assert story.does(who, "release", permits) == {who: None if until > now else RuntimeError}
+            assert story.does(who, "release", permits) == {who: None if until > now else GrantLost}
         else:
             assert story.does(who, "acquire", False, n=n, ttl=ttl or None) == {who: n <= free}
             believed |= {who: (n, now + (ttl or len(steps)))} if n <= free else {}

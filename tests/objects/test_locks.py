@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.errors import GrantLost
 from concoord_ray.objects import Condition, Election, Lock, RLock, RWLock, Semaphore
 from concoord_ray.protocol.commands import Acknowledge, Cancel, Delete
 from tests.machine.log import Handle, calling
@@ -45,7 +46,7 @@ def test_force_release_ends_the_grant_and_makes_its_token_stale(cls: type) -> No
     answers = story.does("admin", "force_release")
     assert answers.pop("b") > token
     assert answers == {"a.lost": True, "admin": True}
-    assert story.does("a", "release", token=token) == {"a": RuntimeError}
+    assert story.does("a", "release", token=token) == {"a": GrantLost}
     assert story.read("locked") is True
 
 
@@ -255,7 +256,7 @@ def test_releasing_a_lock_with_a_stale_token_raises_and_changes_nothing() -> Non
     (new,) = story.wakes("a", "release", token=old).values()
     story.waits("c", "acquire")
     failure = story.fails("a", "release", token=old)
-    assert type(failure) is RuntimeError
+    assert type(failure) is GrantLost
     assert str(old) in str(failure)
     assert story.read("locked") is True
     assert story.wakes("b", "release", token=new) == {"c": True}
@@ -368,7 +369,7 @@ def test_all_levels_of_an_rlock_have_one_token_and_the_next_owner_a_higher_one()
     story.does("a", "release", token=first)
     story.does("a", "release", token=first)
     assert story.does("b", "acquire_fenced")["b"] > first
-    assert story.does("b", "release", token=first) == {"b": RuntimeError}
+    assert story.does("b", "release", token=first) == {"b": GrantLost}
     assert story.read("locked") is True
 
 
@@ -567,7 +568,7 @@ def test_releasing_a_multilock_after_a_force_release_raises_and_releases_the_oth
     token = locks.takes("x", "abc")["x"]
     locks.does("admin", "force_release", of=locks.ids["b"])
     locks.does("p", "acquire", of=locks.ids["b"])
-    assert locks.frees("x", "abc", token) == {"x": RuntimeError}
+    assert locks.frees("x", "abc", token) == {"x": GrantLost}
     assert locks.free() == "ac"
 
 
@@ -751,7 +752,7 @@ def test_candidates_of_an_election_lead_in_order_with_growing_tokens() -> None:
     assert len(story.read("candidates")) == 1
     second = story.does("a", "resign", first)["b"]
     assert second > first
-    assert story.does("a", "resign", first) == {"a": RuntimeError}
+    assert story.does("a", "resign", first) == {"a": GrantLost}
     story.does("b", "lost", second)
     story.does("c", "campaign", timeout=100)
     answers = story.end("b")
