@@ -30,7 +30,7 @@ import ray
 from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, or_default, resume, status
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
-from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import NO_STATE, RunInfo
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
@@ -60,6 +60,7 @@ from concoord_ray.errors import (
     QuorumLost,
 )
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -227,9 +228,11 @@ def restore(
     """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
 
     The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
-    have come due since ``at`` fire now. Objects that shared state with it are copied with it, without names. The state
-    comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A replica needs
-    memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+    have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
+    ``ttl`` goes on with the time that it had left. Objects that shared state with it are copied with it, without names.
+
+    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
+    replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
 
     Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
     Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
@@ -254,11 +257,11 @@ def restore(
         replicas = sorted(living, key=lambda replica: replica.is_leader)
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
-        info = client.call(_reinstatement(saved, name, to, plan.config.max_payload_bytes))
+        info = client.call(_reinstatement(saved, name, to, plan))
         return resume(Handle(plan.name, plan.ensemble, info))
 
 
-def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Reinstate:
+def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
     """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
     machine = unloaded(saved)
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
@@ -269,7 +272,7 @@ def _reinstatement(saved: SavedState, name: str, to: str, most_bytes: int) -> Re
     members = machine.objects.group_of(info.object_id)
     if case := next((each for each in machine.quarantined if each.object_id in members), None):
         raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
-    command = machine.reinstatement(info, to)
+    command, most_bytes = machine.reinstatement(info, to, plan.ensemble), plan.config.max_payload_bytes
     if len(command.group) > most_bytes:
         raise FrameTooLarge(
             f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import datetime, timezone
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,6 +28,7 @@ from concoord_ray.archive.link import (
 from concoord_ray.disk.files import file_pieces, parse_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
@@ -51,11 +51,6 @@ class ChainEnd(NamedTuple):
 def key_of(number: int) -> str:
     """Return the name of a link's object."""
     return f"{_LOG}/{number // 1_000_000:06}/{number // 1000 % 1000:03}/{number:012}"
-
-
-def time_text(wall_ns: int) -> str:
-    """Return a wall time as ISO 8601, in UTC."""
-    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
 
 
 class Chain:

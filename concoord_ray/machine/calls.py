@@ -29,6 +29,7 @@ from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_text
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
+    FIRST_EDITION,
     NO_SLOT_AFTER,
     Cancel,
     CancelResult,
@@ -473,7 +474,7 @@ class Calls(Host):
         text, now_s = error_text(error.payload)[-_TRACEBACK_CHARACTERS:], self.state.wall_ns / 1e9
         record = self.state.objects.record(timer.object_id)
         last = None if record is None else record.timer_failure
-        if last is None or last.traceback != text or now_s - last.at_s >= _LOG_AGAIN_S:
+        if last is None or last.traceback != text or abs(now_s - last.at_s) >= _LOG_AGAIN_S:
             whose = f"the deleted object {timer.object_id}" if record is None else named(record.info)
             self.applied.tracebacks.append((f"{timer._name} of {whose}", text))
         if record is not None:
@@ -511,6 +512,12 @@ class Calls(Host):
     @override
     def wall_ns(self) -> int:
         return self.state.wall_ns
+
+    @property
+    @override
+    def expiry_time_ns(self) -> int:
+        state = self.state
+        return state.wall_ns if state.edition == FIRST_EDITION else state.time_ns + state.expiry_offset_ns
 
     @property
     @override

@@ -11,6 +11,7 @@ from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import is_suspended
 from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
     Construct,
@@ -97,6 +98,9 @@ class Lifecycle:
             group = snapshot.imported(command.group, state.objects.next_id, {command.object_id: command.name})
         except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
             return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
+        if command.clocks is not None and group.frozen is not None:
+            time_ns, expiry_time_ns = command.clocks
+            group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
         state.objects.add_group(group)
         state.note_holders([group])
         (info,) = (record.info for record in group.objects.values() if record.info.name)

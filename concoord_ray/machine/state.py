@@ -89,6 +89,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
     #: The highest ``Batch.edition`` so far.
     edition: int = FIRST_EDITION
+    #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless release 0.1.0 has executed slots of this state.
+    expiry_offset_ns: int = 0
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

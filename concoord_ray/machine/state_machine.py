@@ -34,9 +34,11 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.clocks import SKEW_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
+    FIRST_EDITION,
     LARGE_BYTES,
     NO_SLOT_AFTER,
     PLAIN,
@@ -185,13 +187,18 @@ class StateMachine:
         if batch.last_token > state.last_token:  # A verdict has skipped calls that drew fencing tokens.
             state.last_token = batch.last_token
         if batch.edition > state.edition:
+            if state.edition == FIRST_EDITION:
+                state.expiry_offset_ns = state.wall_ns - state.time_ns
             state.edition = batch.edition
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
-        if batch.stamp_ns > state.time_ns:
-            state.time_ns = batch.stamp_ns
-        if batch.wall_ns > state.wall_ns:
-            state.wall_ns = batch.wall_ns
+            if batch.stamp_ns > state.time_ns:
+                state.time_ns = batch.stamp_ns
+            # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
+            if batch.wall_ns > state.wall_ns or (
+                batch.wall_ns < state.wall_ns - SKEW_NS and state.edition != FIRST_EDITION
+            ):
+                state.wall_ns = batch.wall_ns
         recursion_limit = even_stack()
         try:
             if verdicts or batch.verdicts or state.quarantines.pending or state.unreadable:
@@ -217,7 +224,7 @@ class StateMachine:
         state, applied = calls.state, calls.applied
         calls.applied = Applied()
         applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
-        applied.last_token = state.last_token
+        applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()
@@ -529,15 +536,17 @@ class StateMachine:
         state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
         return bytes(self.snapshot())
 
-    def reinstatement(self, info: ObjectInfo, name: str) -> Reinstate:
-        """Return the command that adds a copy of an object, and of its group, to another state machine.
+    def reinstatement(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
+        """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
 
         The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
         """
         group = self.objects.group(info.object_id)
         assert group is not None
         freeze(self.calls, info.object_id, value(None))
-        return Reinstate(name, info.object_id, snapshot.exported(group, self.objects, self.calls))
+        calls = self.calls
+        clocks = None if ensemble == self.state.ensemble else Clocks(calls.time_ns, calls.expiry_time_ns)
+        return Reinstate(name, info.object_id, snapshot.exported(group, self.objects, calls), clocks)
 
     def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""

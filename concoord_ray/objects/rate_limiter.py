@@ -23,8 +23,9 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import (
     ShippedPrimitive,
 )
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, Waiter, current
+from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
 from concoord_ray.runtime.methods import (
     takes,
 )
@@ -34,7 +35,7 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 
 @stored("RateLimiter")
-class RateLimiter(ShippedPrimitive):
+class RateLimiter(ShippedPrimitive, KeepsTimes):
     """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` unused permits.
 
     In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, even if the leader changes. A grant can be a
@@ -114,6 +115,10 @@ class RateLimiter(ShippedPrimitive):
     @override
     def _rings(self, alarm: Alarm) -> None:
         self._serve()
+
+    @override
+    def _shift_times(self, by: Clocks) -> None:
+        self._left_ns += by.time_ns
 
     def _permits(self) -> float:
         return min(self._burst, self._left + (current().effects.time_ns - self._left_ns) * self._rate / 1e9)

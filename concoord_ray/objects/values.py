@@ -17,8 +17,9 @@ from typing_extensions import TypeVar, override
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.history import Watchable
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import now
+from concoord_ray.runtime.context import KeepsTimes, current
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
@@ -183,12 +184,15 @@ class AtomicLong(AtomicReference[int]):
 
 
 @stored("Map")
-class Map(Watchable[K, V]):
+class Map(Watchable[K, V], KeepsTimes):
     """A dict whose items may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
 
-    ``ttl`` is an item's time to live in seconds, measured by ``concoord.now()``; None means forever. Each write of an
-    item sets its time to live again. No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in
-    order of insertion. Keys must be hashable. ``Dict`` is another name for this class.
+    ``ttl`` is an item's time to live in seconds; None means forever. Each write of an item sets its time to live again.
+    No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion. Keys must be
+    hashable. ``Dict`` is another name for this class.
+
+    A ``ttl`` counts down as a timer does: a wrong clock does not affect it, and it pauses while the whole ensemble is
+    stopped.
 
     The constructor's ``ttl`` applies only to ``items``: it is not a default for later writes.
 
@@ -196,7 +200,7 @@ class Map(Watchable[K, V]):
     expiry, plus a second for each 50,000 items that have a ``ttl``.
     """
 
-    #: The timer of the next search for expired items, and the value of ``now()`` at which it is due.
+    #: The timer of the next search for expired items, and the value of ``_now()`` at which it is due.
     _sweep_timer: Timer | None = None
     _sweep_at = math.inf
 
@@ -378,14 +382,14 @@ class Map(Watchable[K, V]):
         return iter(self.keys())
 
     def _time(self) -> float:
-        """Return ``now()``, or 0 if no item can expire.
+        """Return ``_now()``, or 0 if no item can expire.
 
-        Avoiding ``now()`` keeps reads fast, because a read that calls it has to wait for the log.
+        Avoiding ``_now()`` keeps reads fast, because a read that calls it has to wait for the log.
         """
-        return now() if self._expiry else 0.0
+        return _now() if self._expiry else 0.0
 
     def _has(self, key: K) -> bool:
-        return key in self._items and not (key in self._expiry and self._expiry[key] <= now())
+        return key in self._items and not (key in self._expiry and self._expiry[key] <= _now())
 
     def _live(self) -> list[tuple[K, V]]:
         time = self._time()
@@ -404,7 +408,7 @@ class Map(Watchable[K, V]):
             self._history.add(key, value)
         self._expiry.pop(key, None)
         if ttl is not None:
-            self._expiry[key] = now() + ttl
+            self._expiry[key] = round(_now() + ttl, 9)  # To whole nanoseconds, like the clock.
             self._sweep_after(ttl)
         for other in list(islice(self._expiry, _SWEPT)):
             if self._has(other):
@@ -422,16 +426,16 @@ class Map(Watchable[K, V]):
     def _sweep_after(self, seconds: float) -> None:
         """Set the timer that searches for expired items, unless it is already set for an earlier time."""
         seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
-        if self._sweep_at < now():  # The timer is overdue by ``now()``, as after a restart.
+        if self._sweep_at < _now():  # The timer is overdue, as in a log of release 0.1.0 after a restart.
             seconds = 0.0
-        elif self._sweep_at <= now() + seconds:
+        elif self._sweep_at <= _now() + seconds:
             return
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), now() + seconds
+        self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), _now() + seconds
 
     def _sweep(self) -> None:
-        self._sweep_timer, self._sweep_at, time = None, math.inf, now()
+        self._sweep_timer, self._sweep_at, time = None, math.inf, _now()
         for key in [key for key, until in self._expiry.items() if until <= time]:
             self._drop(key)
         if self._expiry:
@@ -440,6 +444,12 @@ class Map(Watchable[K, V]):
     @override
     def _contents(self) -> Iterable[tuple[K, V]]:
         return self._items.items()
+
+    @override
+    def _shift_times(self, by: Clocks) -> None:
+        by_s = by.expiry_time_ns / 1e9
+        self._expiry = OrderedDict((key, until + by_s) for key, until in self._expiry.items())
+        self._sweep_at += by_s
 
 
 #: The name that Python users expect.
@@ -507,6 +517,11 @@ class Set(ShippedContainer, Generic[K]):
     @readonly
     def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
+
+
+def _now() -> float:
+    """Return the time in seconds on the clock by which items expire."""
+    return current().effects.expiry_time_ns / 1e9
 
 
 def _checked_ttl(ttl: float | None) -> float | None:

@@ -41,7 +41,8 @@ Reads and time:
   leader lease, so safety does not depend on clocks.
 - R12. A leader that has proposed a stop-sign confirms no reads, because the next epoch may decide without it.
 - R13. The time of the state machine moves only by stamps in the log, and never back, so that a timeout has the same
-  outcome on every replica. Wall time (``concoord.now()``) is stamped too, and drives no timer.
+  outcome on every replica. Wall time (``concoord.now()``) is stamped too, but only as a label: it measures no
+  duration, and follows the leader's clock back when that is corrected (``protocol.clocks``).
 
 Snapshots:
 

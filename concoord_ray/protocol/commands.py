@@ -4,8 +4,8 @@ A client's request is an ``Entry``: one command of one session, numbered by the 
 entries as one ``Batch``, the value of one slot. ``Entry.command`` stays bytes until the executor decodes it.
 
 Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
-It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only for
-``concoord.now()``.
+It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only a label,
+for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -542,6 +543,8 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     object_id: int
     #: The encoded group, as made by ``StateMachine.reinstatement``.
     group: bytes
+    #: The clocks of that state if it is another ensemble's. The copy's deadlines are then moved to this one's clocks.
+    clocks: Clocks | None = None
 
 
 Command = Union[

@@ -102,6 +102,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: How many callbacks of timers have raised. For those that are to be logged: the timer's name, and the traceback.
     timer_errors: int = 0
     tracebacks: list[tuple[str, str]] = []
+    #: The wall time that goes with ``time_ns``; 0 before the first stamp.
+    wall_ns: int = 0
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from typing_extensions import override
 
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 
@@ -79,7 +80,9 @@ class CallContext:
 def now() -> float:
     """Return the Unix time in seconds. Use it in replicated methods instead of ``time.time()``.
 
-    The time is the same on every replica, and never goes backwards.
+    The time is the same on every replica, and comes from the clock of the leader's node. It goes back only if that
+    clock is set back by over a second, or the next leader's is that far behind. After a smaller step it stands still
+    until the clock has caught up. To act after some seconds whatever the clocks do, use ``call_later``.
 
     A ``@readonly`` method gets the leader's current time, even if no command has been executed lately. Such a read
     takes about as long as a command.
@@ -283,8 +286,18 @@ class Waiters(Protocol):
         """Remove a waiter, wherever it is in the queue."""
 
 
+class KeepsTimes:
+    """Base of the classes that store points in ensemble time, which have no meaning in another ensemble."""
+
+    __slots__ = ()
+
+    def _shift_times(self, by: Clocks) -> None:
+        """Add ``by`` to the stored times, because ``restore`` has copied this object from another ensemble."""
+        raise NotImplementedError
+
+
 @stored("Alarm")
-class Alarm:
+class Alarm(KeepsTimes):
     """A point in ensemble time at which ``primitive._rings`` is called, whether or not a call waits.
 
     Set ``deadline_ns`` to None to turn the alarm off.
@@ -295,6 +308,11 @@ class Alarm:
     def __init__(self, primitive: Primitive, deadline_ns: int | None) -> None:
         self.primitive = primitive
         self.deadline_ns = deadline_ns
+
+    @override
+    def _shift_times(self, by: Clocks) -> None:
+        if self.deadline_ns is not None:
+            self.deadline_ns += by.time_ns
 
 
 class Effects(Protocol):
@@ -309,7 +327,14 @@ class Effects(Protocol):
 
     @property
     def wall_ns(self) -> int:
-        """The Unix time, which is the same on every replica and never goes backwards."""
+        """The Unix time, which is the same on every replica. It may jump either way, so it measures no duration."""
+
+    @property
+    def expiry_time_ns(self) -> int:
+        """The clock by which the items of a ``Map`` expire: ensemble time plus a constant.
+
+        Release 0.1.0 used wall time, and stored its deadlines so. This clock goes on from that release's last reading.
+        """
 
     @property
     def edition(self) -> int:
@@ -405,6 +430,12 @@ class ReadOnlyEffects(Effects):
     def wall_ns(self) -> int:
         self.saw_time = True
         return self._effects.wall_ns
+
+    @property
+    @override
+    def expiry_time_ns(self) -> int:
+        self.saw_time = True
+        return self._effects.expiry_time_ns
 
     @property
     @override

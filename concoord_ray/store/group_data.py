@@ -35,10 +35,20 @@ from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, 
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects, Waiter, entered
+from concoord_ray.runtime.context import (
+    Alarm,
+    CallContext,
+    Effects,
+    KeepsTimes,
+    Primitive,
+    ReadOnlyEffects,
+    Waiter,
+    entered,
+)
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
@@ -532,8 +542,9 @@ class Reader:
         self._parts: dict[Code, Parts] = {}
         self._table = ClassTable(library.by_id)
         self._object_id = 0
-        #: ``Frozen.new_ids`` of the data that are being loaded.
+        #: ``Frozen.new_ids`` and ``Frozen.shift`` of the data that are being loaded.
         self._new_ids: dict[int, int] = {}
+        self._shift: Clocks | None = None
 
     @cached_property
     def _makers(self) -> Makers:
@@ -560,7 +571,8 @@ class Reader:
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
         self._object_id = next(iter(group.objects))
-        self._new_ids = group.frozen.new_ids if group.frozen is not None and data is group.data else {}
+        frozen = group.frozen if data is group.data else None
+        self._new_ids, self._shift = ({}, None) if frozen is None else (frozen.new_ids, frozen.shift)
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
@@ -585,6 +597,8 @@ class Reader:
         for each in _made_by(unpickler) if self._new_ids else ():
             if issubclass(type(each), (Primitive, Waiter)):
                 object.__setattr__(each, "object_id", self._new_ids.get(each.object_id, self._object_id))
+            if self._shift is not None and issubclass(type(each), KeepsTimes):
+                each._shift_times(self._shift)
         return value, following
 
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.reports import TimerFailure
@@ -104,6 +105,8 @@ class Frozen(msgspec.Struct):
     #: this is not empty, all scopes in ``holdings`` count as ended.
     new_ids: dict[int, int] = {}
     releases: list[KeptRelease] = []
+    #: For a group that was copied from another ensemble: how far this ensemble's clocks are ahead of those in its data.
+    shift: Clocks | None = None
 
     @property
     def answer(self) -> Answer:
@@ -122,6 +125,7 @@ class Frozen(msgspec.Struct):
             [replace(target) for target in self.void_grants],
             self.new_ids,
             self.releases,
+            self.shift,
         )
 
 

@@ -538,23 +538,25 @@ def test_time_continues_under_the_next_leader() -> None:
     assert holder.for_s == pytest.approx(cluster.now_s - began_s, abs=0.3)
 
 
-def test_time_never_goes_back_if_the_next_leaders_clock_is_behind() -> None:
+@pytest.mark.parametrize("skew_s", [0.3, 100.0])
+def test_time_never_goes_back_unless_it_is_wall_time_and_the_next_leaders_clock_is_far_behind(skew_s: float) -> None:
     cluster = Cluster()
     client = cluster.client()
     watch = client.create(Watch)
     told: list[tuple[float, float]] = []
     for _ in range(3):
         leader = cluster.leader
-        leader.wall_ahead_s += 100.0 / (1 + len(told))
+        leader.wall_ahead_s += skew_s / (1 + len(told))
         cluster.run(1.0)
         told += [client.read(watch, "read"), client.call(watch, "write"), client.read(watch, "read")]
         cluster.kill(leader.me.index)
-        cluster.run(6.0)
+        cluster.run(0.2)
         told += [client.read(watch, "read"), client.call(watch, "write")]
         cluster.restart(leader.me.index)
         cluster.run(1.0)
-    for clock in zip(*told, strict=True):
-        assert list(clock) == sorted(clock)
+    wall, ensemble = map(list, zip(*told, strict=True))
+    assert ensemble == sorted(ensemble)
+    assert (wall == sorted(wall)) == (skew_s < 1)
 
 
 def test_only_reads_that_use_the_time_add_a_slot() -> None:

@@ -310,7 +310,7 @@ class Buffer:
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """``tick()`` and ``look()`` -> how often it has ticked, and two times, neither of which ever falls."""
+    """``tick()`` and ``look()`` -> how often it has ticked, the wall time, and ensemble time, which never falls."""
 
     by_process: bool = False
 
@@ -324,7 +324,7 @@ class Clock:
         if operation.result is UNKNOWN:
             return (ticks, *state[1:])
         told: tuple[int, int, int] = operation.result
-        return told if told[0] == ticks and told[1] >= state[1] and told[2] >= state[2] else None
+        return told if told[0] == ticks and told[2] >= state[2] else None
 
     def only_reads(self, operation: Operation) -> bool:
         return False

@@ -1,0 +1,32 @@
+"""The clocks of an ensemble. Durations are monotonic, and wall time is a label, as in Go's ``time`` package.
+
+Every batch has a reading of two clocks. **Ensemble time** advances at the rate of the leader's monotonic clock, never
+goes back, and stands still while the whole ensemble is stopped. It measures every duration. **Wall time** is what the
+clock of the leader's node shows. Their difference, the **offset**, stays about the same until somebody sets that clock,
+or a replica with another clock takes over. A change of the offset by more than ``SKEW_NS`` is a **jump**.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+from typing import NamedTuple
+
+#: Clocks that differ by no more than this count as the same clock.
+SKEW_NS = 1_000_000_000
+
+
+class Clocks(NamedTuple):
+    """A reading of ``Effects.time_ns`` and ``Effects.expiry_time_ns``, or the difference between two readings."""
+
+    time_ns: int
+    expiry_time_ns: int
+
+
+def time_text(wall_ns: int) -> str:
+    """Return a wall time as ISO 8601, in UTC."""
+    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+
+
+def jump_text(jump_ns: int) -> str:
+    """Return the direction and size of a jump, as in "back by 3.5 s"."""
+    return f"{'ahead' if jump_ns > 0 else 'back'} by {abs(jump_ns) / 1e9:,.1f} s"

@@ -1,0 +1,146 @@
+"""A wall clock that jumps changes ``now()`` while it is wrong, and no duration."""
+
+from __future__ import annotations
+
+import pytest
+
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Map, RateLimiter, Set
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Entry
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.runtime.context import now
+from tests.machine.log import SECOND_NS, Client, Log
+from tests.machine.test_reinstate import Alarmed, reinstated
+
+DAY_S = 86_400
+#: The right wall time at ensemble time 0.
+BEGAN_S = 1_800_000_000
+
+
+class Watch:
+    def time(self) -> float:
+        return now()
+
+
+class ClockedLog(Log):
+    """Has a wall clock that can be wrong. The second state machine restarts from a snapshot before every slot."""
+
+    def __init__(self, edition: int = EDITION) -> None:
+        super().__init__()
+        self.edition, self.ahead_s = edition, 0.0
+
+    @property
+    def right_s(self) -> float:
+        return BEGAN_S + self.time_ns / SECOND_NS
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        first, second = self.machines
+        second.restore(first.snapshot())
+        wall_ns = BEGAN_S * SECOND_NS + self.time_ns + round(self.ahead_s * SECOND_NS)
+        for machine in self.machines:
+            machine.apply_batch(machine.next_slot, Batch(self.time_ns, wall_ns, entries, edition=self.edition))
+        replies = first.take_applied().replies
+        assert replies == second.take_applied().replies
+        return replies
+
+    def be_wrong(self, ahead_s: float, for_s: float) -> None:
+        self.ahead_s = ahead_s
+        self.pass_time(for_s)
+        self.ahead_s = 0.0
+
+
+@pytest.mark.parametrize("ahead_s", [DAY_S, 3, -3, -DAY_S])
+def test_now_is_right_as_soon_as_the_clock_is(ahead_s: float) -> None:
+    log = ClockedLog()
+    client = log.open()
+    watch = client.create(Watch)
+    log.be_wrong(ahead_s, 2)
+    assert client.call(watch, "time") == log.right_s
+
+
+def test_now_stands_still_after_a_small_step_back() -> None:
+    log = ClockedLog()
+    client = log.open()
+    watch = client.create(Watch)
+    log.be_wrong(0.75, 2)
+    assert client.call(watch, "time") - log.right_s == pytest.approx(0.75, abs=1e-6)
+    log.pass_time(1)
+    assert client.call(watch, "time") == log.right_s
+
+
+@pytest.mark.parametrize("ahead_s", [DAY_S, -DAY_S])
+@pytest.mark.parametrize(("cls", "write"), [(Map, "setdefault"), (Set, "add")])
+def test_items_expire_on_time_whatever_the_clock_shows(cls: type, write: str, ahead_s: float) -> None:
+    log = ClockedLog()
+    client = log.open()
+    items = client.create(cls)
+    client.call(items, write, "before", ttl=600)
+    log.ahead_s = ahead_s
+    client.call(items, write, "meanwhile", ttl=10)
+    log.be_wrong(ahead_s, 2)
+    client.call(items, write, "after", ttl=1)
+    sizes = []
+    for seconds in (0.9, 0.1, 6.9, 0.1, 589.9, 0.1):
+        log.pass_time(seconds)
+        sizes.append(client.call(items, "size"))
+    assert sizes == [3, 2, 2, 1, 1, 0]
+
+
+def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_with_it() -> None:
+    log = ClockedLog(FIRST_EDITION)
+    client = log.open()
+    watch, items = client.create(Watch), client.create(Map, {"lost": 1}, 600)
+    log.be_wrong(DAY_S, 2)
+    stuck_s = log.right_s + DAY_S
+    client.call(items, "set", "stuck", 1, 5)
+    log.pass_time(60)
+    assert (client.call(watch, "time"), client.call(items, "keys")) == (stuck_s, ["stuck"])
+    log.edition = EDITION
+    log.pass_time(4)
+    assert (client.call(watch, "time"), client.call(items, "keys")) == (log.right_s, ["stuck"])
+    log.pass_time(1)
+    assert client.call(items, "keys") == []
+
+
+def test_an_item_of_the_first_release_keeps_the_time_that_it_had_left() -> None:
+    log = ClockedLog(FIRST_EDITION)
+    client = log.open()
+    items = client.create(Map, {"old": 1}, 600)
+    log.pass_time(100)
+    log.edition, log.ahead_s = EDITION, DAY_S  # The ensemble was stopped for a day.
+    client.call(items, "set", "new", 1, 501)
+    log.pass_time(499)
+    assert client.call(items, "keys") == ["old", "new"]
+    log.pass_time(1)
+    assert client.call(items, "keys") == ["new"]
+
+
+def copied(source: Log, name: str, client: Client) -> int:
+    """Add an object of ``source``, as one of another ensemble, to the log of ``client``."""
+    earlier = StateMachine("here")
+    earlier.restore(source.machines[0].snapshot(), load=False)
+    info = earlier.objects.find(name)
+    assert info is not None
+    return int(reinstated(client, earlier.reinstatement(info, name, "elsewhere")))
+
+
+@pytest.mark.parametrize("edition", [FIRST_EDITION, EDITION])
+@pytest.mark.parametrize("age_s", [0, 2 * DAY_S])
+def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_left(age_s: int, edition: int) -> None:
+    source, log = ClockedLog(edition), ClockedLog()
+    source.pass_time(age_s)
+    log.pass_time(DAY_S)
+    there, client = source.open(), log.open()
+    there.create(Map, {"key": 1}, 5, name="items")
+    there.create(Alarmed, name="alarmed")
+    assert there.call(there.create(RateLimiter, 0.2, 1, name="limiter"), "acquire")
+    source.pass_time(2)
+    items, alarmed, limiter = (copied(source, name, client) for name in ("items", "alarmed", "limiter"))
+    for seconds, is_over in ((2.5, False), (1.0, True)):
+        log.pass_time(seconds)
+        found = (
+            client.call(items, "is_empty"),
+            client.call(alarmed, "count"),
+            client.call(limiter, "acquire", timeout=0),
+        )
+        assert found == (is_over,) * 3
