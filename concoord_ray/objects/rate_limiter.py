@@ -4,8 +4,8 @@ Invariants:
 
 - While the rate is unchanged, at most ``burst + rate * t`` permits are granted in any ``t`` seconds of ensemble time.
   Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
-- An alarm is set exactly while calls wait and the rate is not 0. It rings when the bucket has enough permits for the
-  first waiting call.
+- An alarm is set exactly while calls wait and the rate is not 0. It rings when no pause is left, and the bucket has
+  enough permits for the first waiting call.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from concoord_ray.objects.arguments import (
     at_least_one,
+    duration_s,
     semaphore_timeout_s,
     whole_number,
 )
@@ -49,6 +50,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
         self._rate = float(rate)
         self._burst = _checked_burst(burst)
         #: The number of permits in the bucket at the time ``_left_ns``, that of the last grant or change of the rate.
+        #: During a pause, ``_left_ns`` is in the future: it is the end of the pause.
         self._left = float(burst)
         self._left_ns = 0
         #: Waiting calls, each with the number of permits that it wants.
@@ -81,18 +83,31 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
         return parked
 
     @method
+    def pause(self, seconds: float) -> None:
+        """Grant nothing for ``seconds`` from now, as after an HTTP 429, and then go on by itself. A retry is safe.
+
+        Of pauses that overlap, the one that ends last counts. Waiting calls keep their places. Saved permits are kept,
+        and no more are saved meanwhile.
+        """
+        pause_ns, effects = int(duration_s(seconds, "seconds") * 1e9), current().effects
+        effects.changing()
+        self._left, self._left_ns = self._permits(), max(self._left_ns, effects.time_ns + pause_ns)
+        self._serve()
+
+    @method
     def set_rate(self, rate: float, burst: int | None = None) -> None:
         """Change the rate, and ``burst`` unless it is None. This applies to waiting calls too. A retry is safe.
 
-        A rate of 0 pauses the limiter: it grants nothing, not even saved permits, until the rate is set again. Saved
-        permits are kept, up to the new ``burst``. A waiting call that wants more than that raises ValueError.
+        A rate of 0 stops the limiter: it grants nothing, not even saved permits, until the rate is set again. For a
+        stop that ends by itself, use ``pause``, which a new rate does not cut short. Saved permits are kept, up to the
+        new ``burst``. A waiting call that wants more than that raises ValueError.
         """
         if not 0 <= rate < math.inf:
-            raise ValueError(f"rate={rate!r}: give a positive number of permits a second, or 0 to pause")
+            raise ValueError(f"rate={rate!r}: give a positive number of permits a second, or 0 to stop")
         rate, burst = float(rate), self._burst if burst is None else _checked_burst(burst)
         effects = current().effects
         effects.changing()
-        self._left, self._left_ns = min(self._permits(), float(burst)), effects.time_ns
+        self._left, self._left_ns = min(self._permits(), float(burst)), max(self._left_ns, effects.time_ns)
         self._rate, self._burst = rate, burst
         for waiter in [each for each in self._queue if each.note > burst and effects.waits(each)]:
             self._queue.remove(waiter)
@@ -121,11 +136,14 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
         self._left_ns += by.time_ns
 
     def _permits(self) -> float:
-        return min(self._burst, self._left + (current().effects.time_ns - self._left_ns) * self._rate / 1e9)
+        return min(self._burst, self._left + max(0, current().effects.time_ns - self._left_ns) * self._rate / 1e9)
+
+    def _pause_left_s(self) -> float:
+        return max(0, self._left_ns - current().effects.time_ns) / 1e9
 
     def _take(self, n: int) -> bool:
         permits = self._permits()
-        if permits < n or self._rate == 0:
+        if permits < n or self._rate == 0 or self._pause_left_s():
             return False
         self._left, self._left_ns = permits - n, current().effects.time_ns
         return True
@@ -141,7 +159,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
             self._queue.remove(waiter)
             self._queue.wake(waiter, True)
         if waiter is not None and self._rate > 0:
-            refilled_in_s = (waiter.note - self._permits()) / self._rate
+            refilled_in_s = self._pause_left_s() + max(0, waiter.note - self._permits()) / self._rate
             self._alarm = current().effects.alarm(self, min(refilled_in_s, LONGEST_DELAY_S))
 
 

@@ -255,7 +255,24 @@ def test_a_new_rate_applies_to_waiting_calls_from_then_on() -> None:
     assert [story.call("a", "acquire", n, blocking=False) for n in (3, 2)] == [False, True]
 
 
-def test_a_paused_limiter_grants_nothing_and_saves_no_more() -> None:
+def test_a_pause_ends_by_itself_and_neither_a_shorter_one_nor_a_new_rate_ends_it_early() -> None:
+    story = RestoredStory(RateLimiter, rate=1, burst=3)
+    story.call("a", "acquire", 2)
+    story.call("killed", "pause", 60)
+    story.end("killed")
+    story.call("a", "pause", 1)
+    story.call("a", "set_rate", 2)
+    assert story.does("a", "pause", -1) == {"a": ValueError}
+    assert story.call("a", "acquire", blocking=False) is False
+    assert story.does("first", "acquire") == story.does("second", "acquire") == story.waits_for(59) == {}
+    story.call("a", "pause", 2)
+    assert [story.waits_for(seconds) for seconds in (1.75, 0.25, 0.25, 0.25)] == [
+        *({}, {"first": True}),  # It gets the one saved permit.
+        *({}, {"second": True}),
+    ]
+
+
+def test_a_limiter_with_the_rate_0_grants_nothing_and_saves_no_more() -> None:
     story = RestoredStory(RateLimiter, rate=1, burst=3)
     story.call("a", "acquire", 2)
     story.call("a", "set_rate", 0)
