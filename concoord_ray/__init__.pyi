@@ -80,6 +80,7 @@ from concoord_ray.protocol.changes import Change as Change
 from concoord_ray.protocol.changes import Watch as Watch
 from concoord_ray.protocol.deliveries import DeadLetter as DeadLetter
 from concoord_ray.protocol.deliveries import Delivery as Delivery
+from concoord_ray.protocol.deliveries import QueueStats as QueueStats
 from concoord_ray.protocol.snapshots import SnapshotFailed as SnapshotFailed
 from concoord_ray.protocol.snapshots import SnapshotUnusable as SnapshotUnusable
 from concoord_ray.runtime.context import now as now

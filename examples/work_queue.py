@@ -21,7 +21,8 @@ def consume(jobs: concoord.WorkQueue[int], results: concoord.Map[int, int], cras
                 results[delivery.item] = delivery.item**2  # A job may run twice, so this step is safe to repeat.
 
 
-jobs = concoord.WorkQueue[int].remote(visibility_timeout=60)  # With options(name=...) it outlives this program too.
+# With options(name=...) the queue outlives this program too. A failed job waits a second before its first retry.
+jobs = concoord.WorkQueue[int].remote(visibility_timeout=60, retry_delay=1)
 results = concoord.Map[int, int].remote()
 jobs.put_many(range(20))
 jobs.shutdown()  # Consumers end when all jobs are done.
@@ -31,4 +32,5 @@ try:
 except WorkerCrashedError:
     print("a consumer has crashed in the middle of a job")
 ray.get([consume.remote(jobs, results, False) for _ in range(2)])
-print(f"{len(results)} of 20 jobs are done, and {len(jobs.dead_letters())} have failed for good")
+stats = jobs.stats()
+print(f"{stats.done} of 20 jobs are done, and {stats.dead} have failed for good")

@@ -10,8 +10,10 @@ Invariants:
 from __future__ import annotations
 
 import copy
+import functools
+import hashlib
 import random
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -52,6 +54,7 @@ from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
+from concoord_ray.store.keys import WaitingKey
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
@@ -90,6 +93,10 @@ _TIMERS_PER_DELETION = 32
 #: Maximum length of ``Batch.crowded``.
 _MOST_CROWDED = 1000
 
+#: The numbers from which ``new_ids`` draws. They have 16 digits, so a float or a JSON reader keeps them exactly.
+_IDS = range(10**15, 9 * 10**15)
+_IDS_PER_TOKEN = 1000
+
 _ERROR_CHARACTERS = 300
 #: A longer traceback of a timer's callback is cut to its last characters, this many of them.
 _TRACEBACK_CHARACTERS = 4000
@@ -111,6 +118,8 @@ class Calls(Host):
         self.may_have_timers = False
         #: How many random generators each object has asked for in this slot.
         self.draws: dict[int, int] = {}
+        #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``KeyedCalls`` sets it.
+        self.keep_keyed: Callable[[WaitingKey, Answer], None]
         self._config = config
         #: An answer below this size skips the size checks of ``_bounded``.
         self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
@@ -401,8 +410,11 @@ class Calls(Host):
         mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
         return self.state.objects.group(primitive.object_id) is not None
 
-    def unpark(self, session: Session, seq: int) -> None:
-        """Record that a call does not wait any more. This does not take its waiter out of its queue."""
+    def unpark(self, session: Session, seq: int) -> WaitingKey | None:
+        """Record that a call does not wait any more, and return its idempotency key, if it has one.
+
+        This does not take its waiter out of its queue.
+        """
         state = self.state
         waiter = session.parked.pop(seq)
         waiter.deadline_ns = None
@@ -412,6 +424,7 @@ class Calls(Host):
         state.n_parked_in[waiter.object_id] -= 1
         if not state.n_parked_in[waiter.object_id]:
             state.n_parked_in.pop(waiter.object_id)
+        return state.waiting_keys.pop(session.id, seq)
 
     def own_context(self) -> CallContext:
         """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
@@ -443,6 +456,7 @@ class Calls(Host):
     def _time_out(self, waiter: Waiter) -> None:
         mark(waiter.object_id, f"the timeout of {waiter.method}")
         waiter.queue.remove(waiter)
+        self.state.waiting_keys.pop(waiter.session, waiter.seq)  # The hook may wake another call with the same key.
         result = waiter.primitive._timed_out(waiter)
         if result is not PARKED:
             self.answer(waiter, result)
@@ -551,6 +565,18 @@ class Calls(Host):
         return self.state.last_token
 
     @override
+    def new_ids(self, count: int) -> range:
+        """Return ids that are made of fencing tokens, and so do not repeat even after a restore (Rule R19).
+
+        Each ensemble starts at a random place in ``_IDS``. Two ensembles that have each drawn a million tokens overlap
+        with a chance of one in four million.
+        """
+        state = self.state
+        first = _IDS[(_place_of_ids(state.ensemble) + state.last_token * _IDS_PER_TOKEN) % len(_IDS)]
+        state.last_token += count // _IDS_PER_TOKEN + 1
+        return range(first, first + count)
+
+    @override
     def parked(self, waiter: Waiter) -> None:
         state = self.state
         if not waiter.session:
@@ -589,9 +615,12 @@ class Calls(Host):
     @override
     def answer(self, waiter: Waiter, result: Any) -> None:
         session = self.state.sessions[waiter.session]
-        self.unpark(session, waiter.seq)
+        key = self.unpark(session, waiter.seq)
         answer = raised(result.error) if type(result) is Raised else self.state.objects.result(waiter.object_id, result)
-        self.keep(session, waiter.seq, answer)
+        if key is None:
+            self.keep(session, waiter.seq, answer)
+        else:
+            self.keep_keyed(key, answer)
 
     @override
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
@@ -639,6 +668,11 @@ class Calls(Host):
         group = self.state.objects.group(object_id) or Group()
         kept = [each.instance for each in group.objects.values()] + [each.instance() for each in group.deleted.values()]
         return copy.deepcopy(value, {identity(each): each for each in kept})
+
+
+@functools.lru_cache(maxsize=16)
+def _place_of_ids(ensemble: str) -> int:
+    return int.from_bytes(hashlib.sha256(ensemble.encode()).digest()[:8], "big")
 
 
 def as_reply(entry: Entry, answer: Answer) -> Reply:

@@ -1,7 +1,11 @@
 """Execute the calls that have an idempotency key: the first call with a key runs, and later ones get its answer.
 
-A call with a key is answered in its own slot, and nothing can undo it afterwards. So a second call never finds the
-first one in progress, and the stored answer stays true.
+A key is used up in the step in which its call has its effect, and nothing can undo the call afterwards. So the stored
+answer stays true.
+
+Only an ``@undoable`` method, such as ``put``, may wait with a key, because it has no effect until it returns. Several
+calls may wait with one key, each with its own timeout. The first that returns uses the key up, and the others get its
+answer in the same step.
 """
 
 from __future__ import annotations
@@ -13,10 +17,11 @@ from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import keep_release
-from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag
+from concoord_ray.protocol.commands import FIRST_EDITION, REFUSED, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
-from concoord_ray.store.keys import UsedKey
+from concoord_ray.runtime.waiting import PARKED
+from concoord_ray.store.keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import raised, refuse, value
 
@@ -32,12 +37,14 @@ class KeyedCalls:
         self._calls = calls
         self._config = config
         self._finish = finish
+        calls.keep_keyed = self._woken
 
-    def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer:
-        """Return the answer that is stored for ``key``. If the key is new, execute the call first.
+    def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer | None:
+        """Return the answer that is stored for ``key``. If the key is new, execute the call; return None if it waits.
 
-        A call that the ensemble refuses, for example during a quarantine, does not use up its key. A release that
-        ``keep_release`` stores for a frozen group uses up its key when the group thaws.
+        A refusal does not use up a key, whether it is the ensemble's, as during a quarantine, or the exception of an
+        ``@undoable`` method, such as ``queue.Full``. A release that ``keep_release`` stores for a frozen group uses up
+        its key when the group thaws.
         """
         state, config = self._calls.state, self._config
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
@@ -50,22 +57,39 @@ class KeyedCalls:
             return self._read(session, seq, command)
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
             return refuse(error)
-        if len(state.keys) >= config.max_idempotency_keys:
+        n_keys = len(state.keys) + len(state.waiting_keys)
+        if n_keys >= config.max_idempotency_keys and not state.waiting_keys.find(command.object_id, key.text):
             text = (
-                f"The ensemble has {len(state.keys)} idempotency keys, and max_idempotency_keys is "
+                f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is "
                 f"{config.max_idempotency_keys}. This call was not executed. Try again when older keys have expired; "
                 f"or start the ensemble with a larger limit, or a shorter idempotency_ttl_s."
             )
             return refuse(Overloaded(text))
         if state.quarantines.cases and keep_release(self._calls, session.id, seq, command):
             return value(None)
-        answer = (self._read if flags & MethodFlag.READONLY else self._execute)(session, seq, command)
-        if answer.outcome is not REFUSED:
+        is_undoable = bool(flags & MethodFlag.UNDOABLE)
+        if flags & MethodFlag.READONLY:
+            answer = self._read(session, seq, command)
+        elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
+            answer = executed
+        else:
+            state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
+            return None
+        is_declined = is_undoable and answer.outcome is Outcome.RAISED and state.edition != FIRST_EDITION
+        if answer.outcome is not REFUSED and not is_declined:
             self._store(command, key, answer)
         return answer
 
-    def _store(self, command: Call, key: CallKey, answer: Answer) -> None:
-        """Store the key of an executed call, with the call's answer.
+    def _woken(self, call: WaitingKey, answer: Answer) -> None:
+        """Answer a call that has waited with a key, without grants, so that cancelling the call undoes nothing."""
+        state = self._calls.state
+        state.grants.pop((call.session, call.seq), None)
+        self._calls.keep(state.sessions[call.session], call.seq, answer)
+        if answer.outcome is not Outcome.RAISED:
+            self._store(call, call.key, answer)
+
+    def _store(self, command: Call | WaitingKey, key: CallKey, answer: Answer) -> None:
+        """Store the key of an executed call, with the call's answer, and answer the calls that wait with that key.
 
         A result above ``max_idempotency_bytes`` or ``max_payload_bytes`` is left out, so that it does not evict the
         results of other keys.
@@ -73,10 +97,18 @@ class KeyedCalls:
         state, config = self._calls.state, self._config
         fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
         call = command.object_id, key.text, command.method, key.fingerprint
-        state.keys.add(UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None))
+        used = UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None)
+        state.keys.add(used)
         state.keys.trim_results(config.max_idempotency_bytes)
+        # These calls leave without the hook ``_gone``. Their primitive is serving its waiters, and goes on doing so.
+        for other in state.waiting_keys.find(command.object_id, key.text):
+            session = state.sessions[other.session]
+            waiter = session.parked[other.seq]
+            waiter.queue.remove(waiter)
+            self._calls.unpark(session, other.seq)
+            self._calls.keep(session, other.seq, self._answer_again(used, other, other.key))
 
-    def _answer_again(self, used: UsedKey, command: Call, key: CallKey) -> Answer:
+    def _answer_again(self, used: UsedKey, command: Call | WaitingKey, key: CallKey) -> Answer:
         if (used.method, used.fingerprint) != (command.method, key.fingerprint):
             other = "with other arguments" if used.method == command.method else f"and not of {command.method}"
             text = (
@@ -101,12 +133,17 @@ class KeyedCalls:
         result = objects.call(context, command)
         return result if type(result) is Answer else objects.result(command.object_id, result)
 
-    def _execute(self, session: Session, seq: int, command: Call) -> Answer:
-        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing."""
+    def _execute(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:
+        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing.
+
+        Return None if the call waits.
+        """
         calls = self._calls
         context = CallContext(calls, session.id, seq, command.owner, command.object_id)
         held_before = set(session.holdings.get(context.owner.scope, ()))
         result = calls.state.objects.call(context, command)
+        if may_wait and result is PARKED and seq in session.parked:
+            return None
         if seq in session.parked and type(result) is not Answer:
             calls.withdraw((session.parked[seq],))
             result = _not_with_key(command.method, "began to wait", "blocking")

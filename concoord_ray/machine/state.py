@@ -22,7 +22,7 @@ from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.groups import Group, InboundReferences, Stub
-from concoord_ray.store.keys import KeyTable, UsedKey
+from concoord_ray.store.keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
 from concoord_ray.store.table import ObjectTable
 
@@ -122,6 +122,7 @@ class StoredState(_PlainState, kw_only=True):
     grants: list[tuple[int, int, list[TargetKey]]] = []
     #: The idempotency keys, the oldest first.
     keys: list[UsedKey] = []
+    waiting_keys: list[WaitingKey] = []
 
 
 class ReplicatedState(_PlainState, kw_only=True):
@@ -136,6 +137,7 @@ class ReplicatedState(_PlainState, kw_only=True):
     #: The grants of calls that have no answer yet, by session and seq.
     grants: dict[tuple[int, int], list[RevocableGrant]]
     keys: KeyTable
+    waiting_keys: WaitingKeys
 
     # Indexes and totals, which follow from the fields above and are not stored.
     #: The id of each session, by the nonce with which its client opened it.
@@ -178,6 +180,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
             grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
             keys=list(self.keys),
+            waiting_keys=list(self.waiting_keys),
         )
 
     @classmethod
@@ -210,6 +213,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             timers=timers,
             grants={(session, seq): list(map(stub_of, keys)) for session, seq, keys in stored.grants},
             keys=KeyTable(stored.keys),
+            waiting_keys=WaitingKeys(stored.waiting_keys),
             session_of_nonce={session.nonce: session.id for session in sessions.values()},
             n_parked=n_parked_in.total(),
             n_parked_in=n_parked_in,

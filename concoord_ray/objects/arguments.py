@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import numbers
 import operator
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
+from concoord_ray.protocol.commands import FIRST_EDITION
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
+
+_F = TypeVar("_F", bound=Callable[..., Any])
 
 #: ``threading.TIMEOUT_MAX`` of 64-bit Linux. It is fixed here, since replicas must agree on it.
 TIMEOUT_MAX_S = 9223372036.0
@@ -109,3 +116,19 @@ def at_least_one(n: int) -> int:
     if n < 1:
         raise ValueError("n must be one or more")
     return n
+
+
+def newer_keywords(*names: str) -> Callable[[_F], _F]:
+    """Mark keyword arguments that the first edition lacks. A call in its log that has one is refused again."""
+
+    def mark(function: _F) -> _F:
+        @functools.wraps(function)
+        def checked(*args: Any, **kwargs: Any) -> Any:
+            if kwargs and (call := executing()) is not None and call.effects.edition == FIRST_EDITION:
+                for name in filter(names.__contains__, kwargs):
+                    raise TypeError(f"{function.__qualname__}() got an unexpected keyword argument {name!r}")
+            return function(*args, **kwargs)
+
+        return cast("_F", checked)
+
+    return mark

@@ -47,6 +47,21 @@ _number = attrgetter("number")
 _value = attrgetter("value")
 
 
+def no_more_puts() -> ShutDown:
+    """Return the error for a put into a queue that was shut down."""
+    return ShutDown("The queue was shut down, and accepts no more items. Nothing was put.")
+
+
+def no_more_items() -> ShutDown:
+    """Return the error for a consumer of a queue that has come to its end."""
+    return ShutDown("The queue was shut down, and has no more items. Catch concoord.ShutDown to end a worker's loop.")
+
+
+def never_fit(count: int, maxsize: int) -> ValueError:
+    """Return the error for a ``put_many`` of more items than the queue can hold."""
+    return ValueError(f"{count} items never fit into a queue of {maxsize}")
+
+
 @stored("QueueItem")
 class _QueueItem:
     """One item of a queue. The record outlives a ``get`` for as long as cancelling that call could return the item."""
@@ -109,18 +124,19 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return f"<{self._shown_name()} size={len(self._items)}>"
 
     @method
-    @blocking
+    @undoable
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         """Add an item; wait until there is room.
 
         Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
         ShutDown (``queue.ShutDown`` since Python 3.13) after ``shutdown``. A cancelled put removes the item again,
-        unless it was taken already.
+        unless it was taken already. A retry is safe with an idempotency key, which only a put that adds its item uses
+        up.
         """
         return self._offer((item,), queue_timeout_s(block, timeout))
 
     @method
-    @blocking
+    @undoable
     def put_many(self, items: Iterable[T], block: bool = True, timeout: float | None = None) -> None:
         """Add all items at once; wait until there is room for all. Raises the same errors as ``put``.
 
@@ -128,7 +144,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """
         values = tuple(items)
         if 0 < self._maxsize < len(values):
-            raise ValueError(f"{len(values)} items never fit into a queue of {self._maxsize}")
+            raise never_fit(len(values), self._maxsize)
         return self._offer(values, queue_timeout_s(block, timeout))
 
     @method
@@ -197,7 +213,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             while self._items:
                 self._drop(self._pop())
         while (putter := self._putters.pop()) is not None:
-            self._putters.wake(putter, Raised(ShutDown()))
+            self._putters.wake(putter, Raised(no_more_puts()))
         self._serve()
 
     @method
@@ -248,7 +264,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _offer(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
         if self._is_shut_down:
-            raise ShutDown
+            raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
             self._put(current(), values)
             self._serve()
@@ -264,7 +280,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._serve()
             return got
         if self._is_shut_down:
-            raise ShutDown
+            raise no_more_items()
         if timeout_s == 0:
             raise Empty
         return self._getters.park(self, timeout_s=timeout_s, note=most)
@@ -322,7 +338,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         while self._unfinished == 0 and (joiner := self._joiners.pop()) is not None:
             self._joiners.wake(joiner, None)
         while self._is_shut_down and (getter := self._getters.pop()) is not None:
-            self._getters.wake(getter, Raised(ShutDown()))
+            self._getters.wake(getter, Raised(no_more_items()))
 
     def _admit(self, putter: Waiter) -> None:
         try:

@@ -3,29 +3,45 @@
 Invariants:
 
 - An item that was put is in exactly one of four places: ready, delayed, in flight, or among the dead letters. It leaves
-  the queue only by ``ack``, ``discard_dead_letters``, an immediate shutdown, or the cancellation of its ``put``.
+  the queue only by ``ack``, ``remove``, ``discard_dead_letters``, an immediate shutdown, or the cancellation of its
+  ``put``.
 - A receipt names one delivery, and is never used again in the ensemble. So a late ``ack`` or ``nack`` cannot affect a
   later delivery of the same item, or an item of another queue.
 - No ``receive`` waits while an item is ready. The first waiting ``put`` needs more room than the queue has.
 
-An item whose attempt has failed goes to the end of the queue, so that it does not hold up the others. The item of a
-cancelled ``receive`` goes to the front, and that attempt does not count.
+An item whose attempt has failed waits, and then goes behind the others of its priority, so that it does not hold them
+up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count.
+
+In the first edition of the rules, ids count from 1, ``put`` returns None, retries do not wait, and ``done`` is not
+counted.
 """
 
 from __future__ import annotations
 
+import zlib
+from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
-from itertools import islice
+from itertools import islice, takewhile
 from queue import Empty, Full
+from types import EllipsisType
 from typing import Any, Generic, NamedTuple, cast
 
-from typing_extensions import TypeVar, override
+from typing_extensions import Self, TypeVar, override
 
-from concoord_ray.errors import GrantLost, ShutDown
-from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
+from concoord_ray.errors import GrantLost
+from concoord_ray.objects.arguments import (
+    at_least_one,
+    duration_s,
+    newer_keywords,
+    queue_timeout_s,
+    time_limit_s,
+    whole_number,
+)
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
-from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery
+from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
+from concoord_ray.protocol.commands import FIRST_EDITION
+from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
@@ -50,17 +66,32 @@ T = TypeVar("T", default=Any)
 _ENDING_TOGETHER_S = 1.0
 #: A queue remembers why it took back this many deliveries.
 _MOST_TAKEN_BACK = 1000
+#: The defaults of ``retry_delay`` and ``max_retry_delay``. With them, five attempts span at least 75 s.
+_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 5.0, 600.0
+#: Jitter makes a retry's delay up to this many times as long.
+_JITTER = 1.5
+#: This many interruptions of an item's job use up no attempt. More do, since the job may be one that always hangs.
+_FREE_INTERRUPTIONS = 10
 
 
-@stored("WorkItem")
+@stored("WorkItem", version=2)
 class _WorkItem:
     """An item that is ready, delayed or in flight."""
 
-    __slots__ = ("alarm", "attempts", "held", "id", "value")
+    __slots__ = ("alarm", "attempts", "held", "id", "interruptions", "priority", "value")
+    interruptions: int
+    priority: int
 
-    def __init__(self, item_id: int, value: Any) -> None:
+    def __new__(cls, *_: Any) -> Self:
+        """Set the attributes that a pickle of version 1 lacks."""
+        item = object.__new__(cls)
+        item.interruptions = item.priority = 0
+        return item
+
+    def __init__(self, item_id: int, value: Any, priority: int) -> None:
         self.id = item_id
         self.value = value
+        self.priority = priority
         self.attempts = 0
         #: While the item is in flight: its receiver, with the time and the token of the delivery. Otherwise None.
         self.held: Held | None = None
@@ -72,6 +103,69 @@ class _WorkItem:
         """The receipt of the delivery that is in flight."""
         assert self.held is not None
         return f"{self.id}/{self.held.token}"
+
+
+@stored("ReadyWork")
+class _ReadyItems:
+    """The items that can be received, in one line for each priority."""
+
+    __slots__ = ("_lines", "_priorities", "_priority_of")
+
+    def __init__(self, line: OrderedDict[int, _WorkItem] | None = None) -> None:
+        """Start with ``line`` as the items of priority 0."""
+        #: Each line has its items by id, in the order in which they will be delivered. No line is empty.
+        self._lines = {0: line} if line else {}
+        #: The keys of ``_lines``, the highest last.
+        self._priorities = list(self._lines)
+        #: The priorities by id, except for those that are 0.
+        self._priority_of: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._lines.get(0, ())) + len(self._priority_of)
+
+    def get(self, item_id: int) -> _WorkItem | None:
+        """Return the item with this id, or None if it is not here."""
+        line = self._lines.get(self._priority_of.get(item_id, 0))
+        return None if line is None else line.get(item_id)
+
+    def append(self, item: _WorkItem) -> None:
+        """Add an item at the end of its line."""
+        if item.priority not in self._lines:
+            self._lines[item.priority] = OrderedDict()
+            insort(self._priorities, item.priority)
+        self._lines[item.priority][item.id] = item
+        if item.priority:
+            self._priority_of[item.id] = item.priority
+
+    def prepend(self, item: _WorkItem, *, behind_older: bool) -> None:
+        """Add an item at the front of its line. With ``behind_older``, older items at the front stay before it."""
+        self.append(item)
+        line = self._lines[item.priority]
+        older = list(takewhile(lambda other: other < item.id, line)) if behind_older else []
+        for item_id in (item.id, *reversed(older)):
+            line.move_to_end(item_id, last=False)
+
+    def pop(self) -> _WorkItem:
+        """Remove and return the first item of the highest priority."""
+        item = next(iter(self._lines[self._priorities[-1]].values()))
+        self.remove(item)
+        return item
+
+    def remove(self, item: _WorkItem) -> None:
+        """Remove an item, wherever it is in its line."""
+        line = self._lines[item.priority]
+        del line[item.id]
+        if item.priority:
+            del self._priority_of[item.id]
+        if not line:
+            del self._lines[item.priority], self._priorities[bisect_left(self._priorities, item.priority)]
+
+
+@stored("Detached")
+class _Detached(NamedTuple):
+    """The ``Waiter.note`` of a receive with ``detach=True``. ``most`` is the note that it would have without."""
+
+    most: int | None
 
 
 @stored("PutWork")
@@ -121,10 +215,14 @@ def _token_of(receipt: str) -> int:
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
 
-    ``receive`` gives a ``Delivery``, and hides its item from other consumers. The item comes back, at the end of the
-    queue, if the delivery is given up by ``nack``, if the receiver's process or Ray task ends, or after
-    ``visibility_timeout`` seconds (None means no limit). After ``max_attempts`` deliveries (None means no limit) it
-    becomes a dead letter instead. So an item may be processed more than once, but it is acknowledged at most once.
+    ``receive`` gives a ``Delivery``, and hides its item from other consumers. The attempt fails if the delivery is
+    given up by ``nack``, if the receiver's process or Ray task ends, or after ``visibility_timeout`` seconds (None
+    means no limit). The item then waits, and comes back at the end of the queue. After ``max_attempts`` attempts (None
+    means no limit) it becomes a dead letter instead. So an item may be processed more than once, but it is
+    acknowledged at most once.
+
+    The first retry waits ``retry_delay`` seconds, and each further one twice as long, plus up to half as jitter. None
+    waits longer than ``max_retry_delay`` seconds. With the defaults, an item outlasts an outage of 75 s.
 
     ``put`` waits while ``maxsize`` items are ready or delayed; zero or less means no limit. Items that come back may
     exceed that limit. ``inspect`` shows who has deliveries, and who waits for items, for room, or in ``join``.
@@ -135,19 +233,25 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     _taken_back: _TakenBack | None = None
 
-    def __init__(self, max_attempts: int | None = 5, visibility_timeout: float | None = None, maxsize: int = 0) -> None:
-        if max_attempts is not None and whole_number(max_attempts, "max_attempts") < 1:
-            raise ValueError(f"max_attempts={max_attempts!r}: give one or more, or None for no limit")
-        self._max_attempts = max_attempts
-        self._visibility_timeout_s = time_limit_s(visibility_timeout, "visibility_timeout")
-        self._maxsize = whole_number(maxsize, "maxsize")
+    @newer_keywords("retry_delay", "max_retry_delay")
+    def __init__(
+        self,
+        max_attempts: int | None = 5,
+        visibility_timeout: float | None = None,
+        maxsize: int = 0,
+        *,
+        retry_delay: float = _RETRY_DELAY_S,
+        max_retry_delay: float = _MAX_RETRY_DELAY_S,
+    ) -> None:
+        self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
+        #: The last id of the first edition.
         self._last_id = 0
-        #: The items by id, in the order in which they will be delivered.
-        self._ready: OrderedDict[int, _WorkItem] = OrderedDict()
+        self._acknowledged = 0
+        self._ready = _ReadyItems()
         self._delayed: dict[int, _WorkItem] = {}
         self._dead: dict[int, DeadLetter[T]] = {}
         #: ``_in_flight`` has the delivered items by receipt, the oldest first. ``_by_scope`` has the same items by
-        #: their receiver's scope, and then by item id.
+        #: their receiver's scope, and then by item id, except for those of detached deliveries.
         self._in_flight: dict[str, _WorkItem] = {}
         self._by_scope: dict[Scope, dict[int, _WorkItem]] = {}
         #: The items that each alarm is for, by id. The items of one call share an alarm.
@@ -155,11 +259,21 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._is_shut_down = False
         #: Whether the queue was shut down with ``immediate=True``. Items that come back are then dropped.
         self._is_drained = False
-        #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``.
+        #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``; or it is a
+        #: ``_Detached``.
         self._receivers = WaitQueue()
-        #: Waiting puts, each with its items and their delay.
+        #: Waiting puts, each with the arguments for ``_put``.
         self._putters = WaitQueue()
         self._joiners = WaitQueue()
+
+    def __setstate__(self, state: Any) -> None:
+        attributes, slots = state if isinstance(state, tuple) else (state, {})  # A subclass may have slots.
+        vars(self).update(attributes)
+        for name, value in slots.items():
+            setattr(self, name, value)
+        if isinstance(attributes["_ready"], OrderedDict):  # Version 1.
+            self._ready, self._acknowledged = _ReadyItems(attributes["_ready"]), 0
+            self._retry_delay_s, self._max_retry_delay_s = _RETRY_DELAY_S, _MAX_RETRY_DELAY_S
 
     def __repr__(self) -> str:
         return (
@@ -167,37 +281,98 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             f"in_flight={len(self._in_flight)} dead={len(self._dead)}>"
         )
 
+    @method
+    def configure(
+        self,
+        *,
+        max_attempts: int | EllipsisType | None = ...,
+        visibility_timeout: float | EllipsisType | None = ...,
+        maxsize: int | EllipsisType = ...,
+        retry_delay: float | EllipsisType = ...,
+        max_retry_delay: float | EllipsisType = ...,
+    ) -> None:
+        """Change the settings that are given, which mean the same as in the constructor. A retry is safe.
+
+        Delays and visibility timeouts that have begun keep their length. An item that has had ``max_attempts`` already
+        becomes a dead letter when it next fails. A waiting call that the new settings do not allow raises ValueError.
+        """
+        effects = current().effects
+        effects.changing()
+        self._set_limits(
+            self._max_attempts if max_attempts is ... else max_attempts,
+            self._visibility_timeout_s if visibility_timeout is ... else visibility_timeout,
+            self._maxsize if maxsize is ... else maxsize,
+            self._retry_delay_s if retry_delay is ... else retry_delay,
+            self._max_retry_delay_s if max_retry_delay is ... else max_retry_delay,
+        )
+        for putter in list(filter(effects.waits, self._putters)):
+            if 0 < self._maxsize < len(putter.note[0]):
+                self._putters.remove(putter)
+                self._putters.wake(putter, Raised(never_fit(len(putter.note[0]), self._maxsize)))
+        for receiver in list(filter(effects.waits, self._receivers)):
+            if isinstance(receiver.note, _Detached) and self._visibility_timeout_s is None:
+                self._receivers.remove(receiver)
+                self._receivers.wake(receiver, Raised(_cannot_detach()))
+        self._serve()
+
     # For producers.
 
     @method
-    @blocking
-    def put(self, item: T, delay: float = 0, *, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item, which can be received ``delay`` seconds later. Wait until there is room.
+    @undoable
+    @newer_keywords("priority")
+    def put(
+        self, item: T, delay: float = 0, *, priority: int = 0, block: bool = True, timeout: float | None = None
+    ) -> int:
+        """Add an item, which can be received ``delay`` seconds later, and return its id. Wait until there is room.
+
+        Among the items that are ready, those with a higher ``priority`` are delivered first.
 
         Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
-        ShutDown after ``shutdown``. A cancelled put removes the item again, unless it was delivered already.
+        ShutDown after ``shutdown``. A cancelled put removes the item again, unless it was delivered already. A retry is
+        safe with an idempotency key, which only a put that adds its item uses up.
         """
-        return self._offer((item,), duration_s(delay, "delay"), queue_timeout_s(block, timeout))
-
-    @method
-    @blocking
-    def put_many(
-        self, items: Iterable[T], delay: float = 0, *, block: bool = True, timeout: float | None = None
-    ) -> None:
-        """Add all items at once; wait until there is room for all. The other arguments and errors are those of ``put``.
-
-        Raises ValueError if there are more than ``maxsize`` items.
-        """
-        values = tuple(items)
-        if 0 < self._maxsize < len(values):
-            raise ValueError(f"{len(values)} items never fit into a queue of {self._maxsize}")
-        return self._offer(values, duration_s(delay, "delay"), queue_timeout_s(block, timeout))
+        return cast("int", self._offer((item,), delay, priority, queue_timeout_s(block, timeout), is_many=False))
 
     @method
     @undoable
-    def put_nowait(self, item: T, delay: float = 0) -> None:
-        """Same as ``put(item, delay, block=False)``."""
-        self._offer((item,), duration_s(delay, "delay"), 0.0)
+    @newer_keywords("priority")
+    def put_many(
+        self,
+        items: Iterable[T],
+        delay: float = 0,
+        *,
+        priority: int = 0,
+        block: bool = True,
+        timeout: float | None = None,
+    ) -> list[int]:
+        """Add all items at once, and return their ids. Wait until there is room for all.
+
+        The other arguments and errors are those of ``put``. Raises ValueError if there are more than ``maxsize`` items.
+        """
+        values = tuple(items)
+        if 0 < self._maxsize < len(values):
+            raise never_fit(len(values), self._maxsize)
+        return cast("list[int]", self._offer(values, delay, priority, queue_timeout_s(block, timeout), is_many=True))
+
+    @method
+    @undoable
+    @newer_keywords("priority")
+    def put_nowait(self, item: T, delay: float = 0, *, priority: int = 0) -> int:
+        """Same as ``put(item, delay, priority=priority, block=False)``."""
+        return cast("int", self._offer((item,), delay, priority, 0.0, is_many=False))
+
+    @method
+    def remove(self, id: int) -> bool:  # noqa: A002  # As in ``Delivery.id``.
+        """Take a ready or delayed item out of the queue, by the id that ``put`` returned. A retry is safe.
+
+        Return False, and change nothing, if the item is not waiting: it is in flight, a dead letter, or gone.
+        """
+        item = self._waiting(whole_number(id, "id"))
+        current().effects.changing()
+        if item is not None:
+            self._dequeue(item)
+            self._serve()
+        return item is not None
 
     @method
     @blocking
@@ -220,28 +395,33 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             for item in self._delayed.values():
                 self._clear_alarm(item)
             self._delayed.clear()
-            self._ready.clear()
+            self._ready = _ReadyItems()
         while (putter := self._putters.pop()) is not None:
-            self._putters.wake(putter, Raised(ShutDown()))
+            self._putters.wake(putter, Raised(no_more_puts()))
         self._serve()
 
     # For consumers.
 
     @method
     @takes
-    def receive(self, timeout: float | None = None) -> Delivery[T]:
-        """Wait for the next item, and return its delivery. Finish the delivery by ``ack`` or ``nack``.
+    @newer_keywords("detach")
+    def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
+        """Wait for the next item, and return its delivery. Finish the delivery by ``ack``, ``nack`` or ``release``.
+
+        With ``detach``, the delivery outlives the caller's process or Ray task, so that another one can finish it. It
+        lasts until its visibility timeout; ValueError is raised if the queue has none.
 
         Raises ``queue.Empty`` if no item is ready within ``timeout`` seconds; 0 does not wait. Raises ShutDown when all
         work is finished after ``shutdown``. A cancelled receive puts the item back, and does not count as an attempt.
         """
-        return cast("Delivery[T]", self._receive(None, queue_timeout_s(True, timeout)))
+        return cast("Delivery[T]", self._receive(None, queue_timeout_s(True, timeout), detach=detach))
 
     @method
     @takes
-    def receive_many(self, n: int, timeout: float | None = None) -> list[Delivery[T]]:
+    @newer_keywords("detach")
+    def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
         """Receive up to ``n`` items. Like ``receive``, this waits for one item, but not for more."""
-        return cast("list[Delivery[T]]", self._receive(at_least_one(n), queue_timeout_s(True, timeout)))
+        return cast("list[Delivery[T]]", self._receive(at_least_one(n), queue_timeout_s(True, timeout), detach=detach))
 
     @method
     @with_block("receive", "end_processing", grant="receipt", reports_errors=True)
@@ -251,6 +431,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         If the block ends normally, ``ack`` is called. If the block raises, ``nack`` is called, and the exception
         propagates. You may also finish the delivery yourself, inside the block. Entering the block raises the errors of
         ``receive``. Its end raises GrantLost if the queue has taken the delivery back, as at its visibility timeout.
+
+        A block that is stopped from outside, by a cancellation, KeyboardInterrupt or SystemExit, uses up no attempt,
+        and its item is ready again at once. That holds ten times for each item; then its job counts as one that hangs,
+        and each further interruption is a failed attempt.
         """
         raise OnlyByHandle
 
@@ -266,6 +450,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {why}.")
         elif error is None:
             self.ack(receipt)
+        elif is_interrupted and (item := self._find(receipt)) is not None:
+            self._interrupt(item, str(error))
+            self._serve()
         else:
             self.nack(receipt, reason=error)
 
@@ -281,21 +468,42 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         item = self._find(delivery)
         if item is not None:
             self._end_delivery(item)
+            if current().effects.edition != FIRST_EDITION:
+                self._acknowledged += 1
             self._serve()
         return item is not None
 
     @method
     @gives_back
     @by_receipt
-    def nack(self, delivery: Delivery[T] | str, delay: float = 0, *, reason: str = "nack() was called") -> bool:
-        """Give up a delivery: its item can be received again after ``delay`` seconds. Any process may call this.
+    def nack(
+        self, delivery: Delivery[T] | str, delay: float | None = None, *, reason: str = "nack() was called"
+    ) -> bool:
+        """Report that an attempt has failed. Any process may call this.
 
-        If this was the last attempt, the item becomes a dead letter at once, with this ``reason``. Return False, and
-        change nothing, if the delivery is over. So a retry is safe.
+        The item can be received again after ``delay`` seconds, or by default after the queue's retry delay. If this was
+        the last attempt, the item becomes a dead letter at once, with this ``reason``. Return False, and change
+        nothing, if the delivery is over. So a retry is safe.
         """
-        item, delay_s, reason = self._find(delivery), duration_s(delay, "delay"), str(reason)[:REASON_CHARACTERS]
+        item, reason = self._find(delivery), str(reason)[:REASON_CHARACTERS]
+        delay_s = None if delay is None else duration_s(delay, "delay")
         if item is not None:
-            self._fail(item, reason, delay_s)
+            self._fail([item], reason, delay_s)
+            self._serve()
+        return item is not None
+
+    @method
+    @gives_back
+    @by_receipt
+    def release(self, delivery: Delivery[T] | str) -> bool:
+        """Hand back a delivery whose job has not begun, as a worker does that stops. Any process may call this.
+
+        The item is ready at once, at the front of the queue, and has used up no attempt. Return False, and change
+        nothing, if the delivery is over. So a retry is safe.
+        """
+        item = self._find(delivery)
+        if item is not None:
+            self._hand_back(item, behind_older=True)
             self._serve()
         return item is not None
 
@@ -304,8 +512,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def extend(self, delivery: Delivery[T] | str, seconds: float) -> bool:
         """Set a delivery's visibility timeout to end ``seconds`` from now, even if that shortens it.
 
-        Any process may call this. The item still comes back earlier if its receiver ends. Return False, and change
-        nothing, if the delivery is over. A retry is safe.
+        Any process may call this. Unless the delivery is detached, it still ends earlier if its receiver does. Return
+        False, and change nothing, if the delivery is over. A retry is safe.
         """
         item, seconds = self._find(delivery), duration_s(seconds, "seconds")
         if item is not None:
@@ -332,8 +540,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         are skipped. This works after ``shutdown`` too, but raises ShutDown after ``shutdown(immediate=True)``.
         """
         if self._is_drained:
-            raise ShutDown
-        items = [_WorkItem(letter.id, letter.item) for letter in self._take_dead(letters)]
+            raise no_more_puts()
+        items = [_WorkItem(letter.id, letter.item, letter.priority) for letter in self._take_dead(letters)]
         self._enqueue(items, 0)
         self._serve()
         return len(items)
@@ -344,6 +552,13 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return len(self._take_dead(letters))
 
     # Sizes.
+
+    @method
+    @readonly
+    def stats(self) -> QueueStats:
+        """Return how many items are ready, delayed, in flight, dead and done, all counted at the same moment."""
+        waiting = len(self._ready), len(self._delayed)
+        return QueueStats(*waiting, len(self._in_flight), len(self._dead), self._acknowledged)
 
     @method
     @readonly
@@ -375,7 +590,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return waiter.queue is self._receivers
+        return waiter.queue is self._receivers and not isinstance(waiter.note, _Detached)
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -403,23 +618,40 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Take the scope's deliveries back.
 
         The processes that wait in ``receive`` may have died too, and a delivery to each would use up an attempt. So if
-        receivers wait, an item that has failed before is delayed by ``_ENDING_TOGETHER_S``, for their deaths to be
-        noticed.
+        receivers wait, an item that has failed before is delayed by at least ``_ENDING_TOGETHER_S``, for their deaths
+        to be noticed.
         """
-        for item in list(self._by_scope.get(scope, {}).values()):
-            delay_s = _ENDING_TOGETHER_S if item.attempts > 1 and self._receivers else 0
-            self._take_back(item, "the receiver's process or Ray task ended", delay_s)
+        items = list(self._by_scope.get(scope, {}).values())
+        self._take_back(items, "the receiver's process or Ray task ended", others_may_be_dead=bool(self._receivers))
         self._serve()
 
     @override
     def _rings(self, alarm: Alarm) -> None:
-        for item in list(self._by_alarm[alarm].values()):
-            if item.held is None:
-                self._clear_alarm(item)
-                self._ready[item.id] = self._delayed.pop(item.id)
-            else:
-                self._take_back(item, "the visibility timeout was over")
+        """End a delay or a visibility timeout. The items of one alarm are either all delayed or all in flight."""
+        items = list(self._by_alarm[alarm].values())
+        if items[0].held is None:
+            for item in items:
+                self._dequeue(item)
+            self._enqueue(items, 0)
+        else:
+            self._take_back(items, "the visibility timeout was over")
         self._serve()
+
+    def _set_limits(
+        self,
+        max_attempts: int | None,
+        visibility_timeout: float | None,
+        maxsize: int,
+        retry_delay: float,
+        max_retry_delay: float,
+    ) -> None:
+        """Store the settings. If one of them is not valid, raise an error and store none."""
+        if max_attempts is not None and whole_number(max_attempts, "max_attempts") < 1:
+            raise ValueError(f"max_attempts={max_attempts!r}: give one or more, or None for no limit")
+        limits = max_attempts, time_limit_s(visibility_timeout, "visibility_timeout"), whole_number(maxsize, "maxsize")
+        delays_s = duration_s(retry_delay, "retry_delay"), duration_s(max_retry_delay, "max_retry_delay")
+        self._max_attempts, self._visibility_timeout_s, self._maxsize = limits
+        self._retry_delay_s, self._max_retry_delay_s = delays_s
 
     # Items on their way in.
 
@@ -429,37 +661,65 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _has_room(self, count: int) -> bool:
         return self._maxsize <= 0 or self._size() + count <= self._maxsize
 
-    def _offer(self, values: tuple[Any, ...], delay_s: float, timeout_s: float | None) -> None:
+    def _offer(
+        self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
+    ) -> Any:
+        offer = values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many
         if self._is_shut_down:
-            raise ShutDown
+            raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
-            self._put(current(), values, delay_s)
+            result = self._put(current(), *offer)
             self._serve()
-            return None
+            return result
         if timeout_s == 0:
             raise Full
-        return cast("None", self._putters.park(self, timeout_s=timeout_s, note=(values, delay_s)))
+        # A note of the first edition is the same whether it was replayed or read from a snapshot.
+        note = offer[:2] if current().effects.edition == FIRST_EDITION else offer
+        return self._putters.park(self, timeout_s=timeout_s, note=note)
 
-    def _put(self, call: CallContext | Waiter, values: tuple[Any, ...], delay_s: float) -> None:
+    def _put(
+        self,
+        call: CallContext | Waiter,
+        values: tuple[Any, ...],
+        delay_s: float,
+        priority: int = 0,
+        is_many: bool | None = None,
+    ) -> int | list[int] | None:
+        """Add items, and return the result of their call. ``is_many`` is None if that call is of the first edition."""
         effects = current().effects
         effects.changing()
-        first, self._last_id = self._last_id + 1, self._last_id + len(values)
-        self._enqueue([_WorkItem(item_id, value) for item_id, value in enumerate(values, first)], delay_s)
+        if effects.edition == FIRST_EDITION:
+            ids, is_many = range(self._last_id + 1, self._last_id + 1 + len(values)), None
+            self._last_id += len(values)
+        else:
+            ids = effects.new_ids(len(values))
+        self._enqueue([_WorkItem(item_id, value, priority) for item_id, value in enumerate(values, ids.start)], delay_s)
         if isinstance(call, Waiter) or call.may_wait:
-            effects.granted(call.session, call.seq, self, _PutWork(first, self._last_id))
+            effects.granted(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
+        return None if is_many is None else list(ids) if is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
         for item_id in range(put.first, put.last + 1):
-            place = self._delayed if item_id in self._delayed else self._ready
-            if item_id in place and place[item_id].attempts == 0:
-                self._clear_alarm(place.pop(item_id))
+            item = self._waiting(item_id)
+            if item is not None and item.attempts == item.interruptions == 0:
+                self._dequeue(item)
+
+    def _waiting(self, item_id: int) -> _WorkItem | None:
+        """Return the item with this id if it is ready or delayed."""
+        return self._delayed.get(item_id) or self._ready.get(item_id)
 
     def _enqueue(self, items: Collection[_WorkItem], delay_s: float) -> None:
-        place = self._delayed if delay_s else self._ready
-        for item in items:
-            place[item.id] = item
-        if delay_s and items:
+        if not delay_s:
+            for item in items:
+                self._ready.append(item)
+        elif items:
+            self._delayed.update((item.id, item) for item in items)
             self._set_alarm(items, delay_s)
+
+    def _dequeue(self, item: _WorkItem) -> None:
+        if self._delayed.pop(item.id, None) is None:
+            self._ready.remove(item)
+        self._clear_alarm(item)
 
     def _take_dead(self, letters: Iterable[DeadLetter[T] | int] | None) -> list[DeadLetter[T]]:
         """Remove and return the dead letters in ``letters``, or all if it is None. Unknown ids are skipped."""
@@ -470,45 +730,45 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     # Deliveries.
 
-    def _receive(self, most: int | None, timeout_s: float | None) -> Any:
+    def _receive(self, most: int | None, timeout_s: float | None, *, detach: bool) -> Any:
         """Return up to ``most`` deliveries as a list, or a single delivery if ``most`` is None."""
+        if detach and self._visibility_timeout_s is None:
+            raise _cannot_detach()
+        wanted = _Detached(most) if detach else most
         if self._ready:
-            received = self._deliver(current(), most)
+            received = self._deliver(current(), wanted)
             self._serve()
             return received
         if self._is_at_end():
-            raise ShutDown
+            raise no_more_items()
         if timeout_s == 0:
             raise Empty
-        return self._receivers.park(self, timeout_s=timeout_s, note=most)
+        return self._receivers.park(self, timeout_s=timeout_s, note=wanted)
 
-    def _deliver(self, call: CallContext | Waiter, most: int | None) -> Any:
+    def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
         effects, scope = current().effects, call.owner.scope
+        most = wanted.most if isinstance(wanted, _Detached) else wanted
         held = Held(call.owner, effects.time_ns, effects.next_token())
-        items = [self._ready.popitem(last=False)[1] for _ in range(min(most or 1, len(self._ready)))]
-        of_scope = self._by_scope.setdefault(scope, {})
+        items = [self._ready.pop() for _ in range(min(most or 1, len(self._ready)))]
         deliveries = []
         for item in items:
             item.held = held
             item.attempts += 1
             delivery = Delivery(item.value, item.id, item.attempts, item.receipt)
-            self._in_flight[delivery.receipt] = of_scope[item.id] = item
+            self._in_flight[delivery.receipt] = item
             deliveries.append(delivery)
         if self._visibility_timeout_s is not None:
             self._set_alarm(items, self._visibility_timeout_s)
-        effects.holds(scope, self)
+        if not isinstance(wanted, _Detached):
+            self._by_scope.setdefault(scope, {}).update({item.id: item for item in items})
+            effects.holds(scope, self)
         effects.granted(call.session, call.seq, self, _ReceivedWork(tuple(each.receipt for each in deliveries)))
         return deliveries[0] if most is None else deliveries
 
     def _undo_receive(self, received: _ReceivedWork) -> None:
         for receipt in reversed(received.receipts):
-            if (item := self._in_flight.get(receipt)) is None:
-                continue
-            self._end_delivery(item)
-            item.attempts -= 1
-            if not self._is_drained:
-                self._ready[item.id] = item
-                self._ready.move_to_end(item.id, last=False)
+            if (item := self._in_flight.get(receipt)) is not None:
+                self._hand_back(item, behind_older=False)
 
     def _find(self, delivery: Delivery[T] | str) -> _WorkItem | None:
         """Return the item of a delivery that the caller is about to change, or None if the delivery is over."""
@@ -524,26 +784,67 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         effects, scope = current().effects, item.held.owner.scope
         effects.released(item.held.since_ns)
         del self._in_flight[item.receipt]
-        del self._by_scope[scope][item.id]
-        if not self._by_scope[scope]:
+        of_scope = self._by_scope.get(scope, {})
+        if of_scope.pop(item.id, None) is not None and not of_scope:
             del self._by_scope[scope]
             effects.holds_no_more(scope, self)
         item.held = None
         self._clear_alarm(item)
 
-    def _take_back(self, item: _WorkItem, reason: str, delay_s: float = 0) -> None:
-        """Fail a delivery without its receiver's knowledge."""
-        self._taken_back = self._taken_back or _TakenBack()
-        self._taken_back.add(item.receipt, reason)
-        self._fail(item, reason, delay_s)
+    def _take_back(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
+        """Fail deliveries without their receivers' knowledge."""
+        for item in items if current().effects.edition != FIRST_EDITION else ():
+            self._taken_back = self._taken_back or _TakenBack()
+            self._taken_back.add(item.receipt, reason)
+        self._fail(items, reason, others_may_be_dead=others_may_be_dead)
 
-    def _fail(self, item: _WorkItem, reason: str, delay_s: float = 0) -> None:
-        """End a delivery that was not acknowledged. Its item gets another attempt, or becomes a dead letter."""
+    def _hand_back(self, item: _WorkItem, *, behind_older: bool) -> None:
+        """End a delivery whose job has not begun. Its attempt does not count, and its item goes to the front."""
         self._end_delivery(item)
-        if item.attempts == self._max_attempts:
-            self._dead[item.id] = DeadLetter(item.value, item.id, item.attempts, reason)
-        elif not self._is_drained:
-            self._enqueue([item], delay_s)
+        item.attempts -= 1
+        if not self._is_drained:
+            self._ready.prepend(item, behind_older=behind_older)
+
+    def _interrupt(self, item: _WorkItem, cause: str) -> None:
+        """End a delivery whose job was stopped from outside. The job may hang again, so its item goes to the end."""
+        item.interruptions += 1
+        if item.interruptions > _FREE_INTERRUPTIONS:
+            self._fail([item], f"interrupted {item.interruptions} times, at last by {cause}"[:REASON_CHARACTERS])
+            return
+        self._end_delivery(item)
+        item.attempts -= 1
+        if not self._is_drained:
+            self._ready.append(item)
+
+    def _fail(
+        self, items: list[_WorkItem], reason: str, delay_s: float | None = None, *, others_may_be_dead: bool = False
+    ) -> None:
+        """End deliveries whose attempts have failed. Each item becomes a dead letter, or waits for another attempt.
+
+        It waits for ``delay_s``, or else for the retry delay. Items that fail together get the same jitter, so that a
+        large batch needs few alarms. The jitter comes from a receipt, which is the same on every replica.
+        """
+        jitter = zlib.crc32(items[0].receipt.encode()) / 2**32 if items else 0.0
+        by_delay: dict[float, list[_WorkItem]] = {}
+        for item in items:
+            self._end_delivery(item)
+            if self._max_attempts is not None and item.attempts >= self._max_attempts:
+                self._dead[item.id] = DeadLetter(item.value, item.id, item.attempts, reason, item.priority)
+            elif not self._is_drained:
+                wait_s = self._retry_wait_s(item.attempts, jitter) if delay_s is None else delay_s
+                least_s = _ENDING_TOGETHER_S if others_may_be_dead and item.attempts > 1 else 0.0
+                by_delay.setdefault(max(wait_s, least_s), []).append(item)
+        for wait_s, retried in by_delay.items():
+            self._enqueue(retried, wait_s)
+
+    def _retry_wait_s(self, attempts: int, jitter: float) -> float:
+        """Return how long an item waits after this many failed attempts. ``jitter`` is between 0 and 1."""
+        if current().effects.edition == FIRST_EDITION:
+            return 0.0
+        doubled_s = self._retry_delay_s * 2.0 ** min(attempts - 1, 100)  # A far higher power would overflow.
+        longest_s = min(doubled_s * _JITTER, self._max_retry_delay_s)
+        shortest_s = min(max(longest_s / _JITTER, self._retry_delay_s), longest_s)
+        return shortest_s + (longest_s - shortest_s) * jitter
 
     # Alarms and waiting calls.
 
@@ -575,11 +876,17 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
                 self._receivers.wake(receiver, self._deliver(receiver, receiver.note))
             elif (putter := self._putters.turn()) is not None and self._has_room(len(putter.note[0])):
                 self._putters.remove(putter)
-                self._put(putter, *putter.note)
-                self._putters.wake(putter, None)
+                self._putters.wake(putter, self._put(putter, *putter.note))
             else:
                 break
         while not self._has_work() and (joiner := self._joiners.pop()) is not None:
             self._joiners.wake(joiner, None)
         while self._is_at_end() and (receiver := self._receivers.pop()) is not None:
-            self._receivers.wake(receiver, Raised(ShutDown()))
+            self._receivers.wake(receiver, Raised(no_more_items()))
+
+
+def _cannot_detach() -> ValueError:
+    return ValueError(
+        "detach=True needs a visibility timeout, since nothing else would bring back the item of a lost delivery. Give "
+        "the queue one: WorkQueue.remote(visibility_timeout=...), or queue.configure(visibility_timeout=...)."
+    )

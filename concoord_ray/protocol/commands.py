@@ -166,8 +166,8 @@ class MethodFlag(IntFlag):
     TAKES = 128
     #: A property: a call returns its value.
     PROPERTY = 256
-    #: Never parks its caller. The method has ``PARKS`` only so that a cancellation can undo a call's effect.
-    NEVER_WAITS = 512
+    #: Has its whole effect when it returns, and none while it waits or if it raises. A cancellation undoes the effect.
+    UNDOABLE = 512
     #: Needs only the receipt of a ``Delivery`` among its arguments.
     BY_RECEIPT = 1024
 

@@ -1,4 +1,4 @@
-"""Deliveries and dead letters: the records that a ``WorkQueue`` gives to its callers."""
+"""Deliveries, dead letters and statistics: the records that a ``WorkQueue`` gives to its callers."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Delivery(Generic[T_co]):
     """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes."""
 
     item: T_co = field(hash=False)
-    #: The item's number in its queue, from 1. It is the same in every attempt.
+    #: The number that ``put`` returned. It is the same in every attempt, and no other item of any queue has it.
     id: int
     #: 1 when the item is delivered for the first time, then 2, and so on.
     attempt: int
-    #: Names this one delivery. ``ack``, ``nack`` and ``extend`` accept it in place of the delivery.
+    #: Names this one delivery. ``ack``, ``nack``, ``release`` and ``extend`` accept it in place of the delivery.
     receipt: str
 
 
@@ -34,7 +34,7 @@ def receipt_of(value: Any) -> Any:
     return value.receipt if isinstance(value, Delivery) else value
 
 
-@stored("DeadLetter")
+@stored("DeadLetter", version=2)
 @dataclass(frozen=True)
 class DeadLetter(Generic[T_co]):
     """An item of a ``WorkQueue`` that has used up its attempts."""
@@ -42,7 +42,29 @@ class DeadLetter(Generic[T_co]):
     item: T_co = field(hash=False)
     #: The ``id`` that its deliveries had.
     id: int
-    #: How many times the item was delivered.
+    #: How many attempts have failed.
     attempts: int
     #: Why the last attempt failed.
     reason: str
+    #: The priority that the item was put with, and that it keeps when it is redriven.
+    priority: int = 0
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"priority": 0} | state)  # Version 1 has no priority.
+
+
+@stored("QueueStats")
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """The numbers of a ``WorkQueue``'s items, by their state."""
+
+    #: Items that can be received now.
+    ready: int
+    #: Items that wait for the end of their ``delay``, or for their next attempt.
+    delayed: int
+    #: Items that are delivered, and not finished yet.
+    in_flight: int
+    #: Dead letters.
+    dead: int
+    #: Items that were acknowledged since the queue was made.
+    done: int

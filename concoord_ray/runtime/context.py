@@ -349,6 +349,9 @@ class Effects(Protocol):
     def next_token(self) -> int:
         """Return a fencing token that is greater than every token that the ensemble has issued before."""
 
+    def new_ids(self, count: int) -> range:
+        """Return ``count`` consecutive numbers below 2**53 that no call has got before, here or in another ensemble."""
+
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm that calls ``primitive._rings`` after ``seconds`` of ensemble time."""
 
@@ -406,6 +409,7 @@ class ReadOnlyEffects(Effects):
 
     changing = _refusal("acquire, release or wake")
     next_token = _refusal("draw a token")
+    new_ids = _refusal("draw ids")
     alarm = _refusal("set an alarm")
     turn_off = _refusal("cancel a timer")
     parked = _refusal("block")

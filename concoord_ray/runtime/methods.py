@@ -21,7 +21,7 @@ _AWAITS_LOSS = "__concoord_awaits_loss__"
 _IN_CALLER = "__concoord_in_caller__"
 _GIVES_BACK = "__concoord_gives_back__"
 _TAKES = "__concoord_takes__"
-_NEVER_WAITS = "__concoord_never_waits__"
+_UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
@@ -138,11 +138,13 @@ def takes(method: _F) -> _F:
 
 
 def undoable(method: _F) -> _F:
-    """Mark a method, such as ``put_nowait``, that never waits and whose effect is undone if its call is cancelled.
+    """Mark a method, such as ``put``, that has its whole effect at the moment when it returns a result.
 
-    Unlike a blocking method, such a method accepts an idempotency key. A call with a key cannot be undone.
+    It has none while it waits, or if it raises. Cancelling a call undoes the effect. Unlike other methods that may
+    wait, such a method accepts an idempotency key, and its exceptions do not use the key up. A call with a key cannot
+    be undone.
     """
-    setattr(method, _NEVER_WAITS, True)
+    setattr(method, _UNDOABLE, True)
     return blocking(method)
 
 
@@ -363,8 +365,8 @@ def method_flags(cls: type) -> dict[str, int]:
             flags |= MethodFlag.GIVES_BACK
         if getattr(attribute, _TAKES, False):
             flags |= MethodFlag.TAKES
-        if getattr(attribute, _NEVER_WAITS, False):
-            flags |= MethodFlag.NEVER_WAITS
+        if getattr(attribute, _UNDOABLE, False):
+            flags |= MethodFlag.UNDOABLE
         methods[name] = int(flags)
     for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
         if take in methods and give_back in methods:
@@ -381,11 +383,11 @@ def key_refusal(method: str, flags: int) -> IdempotencyError | None:
     """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
     if flags & MethodFlag.TAKES:
         why = "it takes something for its caller, which a later caller with the same key would not hold"
-    elif flags & MethodFlag.PARKS and not flags & MethodFlag.NEVER_WAITS:
+    elif flags & MethodFlag.PARKS and not flags & MethodFlag.UNDOABLE:
         why = "it may wait, and its call ends when the caller does"
     else:
         return None
-    advice = "Use put_nowait" if method == "put" else "Call it without a key, and give the key to the call that follows"
+    advice = "Call it without a key, and give the key to the call that follows"
     return IdempotencyError(f"{method} cannot have an idempotency key: {why}. {advice}.")
 
 

@@ -20,7 +20,7 @@ from operator import attrgetter
 import msgspec
 
 from concoord_ray.pickling.values import mentions_objects
-from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.commands import CallKey, Outcome
 
 #: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.
 SMALL_RESULT_BYTES = 64
@@ -115,3 +115,49 @@ class KeyTable:
         if not keys:
             del self._by_object[used.object_id]
         self._large_bytes -= self._large.pop(used, 0)
+
+
+class WaitingKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The key of a parked call. The call has had no effect yet, so the key is not used up."""
+
+    session: int
+    seq: int
+    object_id: int
+    method: str
+    key: CallKey
+
+
+class WaitingKeys:
+    """The idempotency keys of all parked calls. Several calls may wait with the same key."""
+
+    def __init__(self, keys: Iterable[WaitingKey] = ()) -> None:
+        self._by_call: dict[tuple[int, int], WaitingKey] = {}
+        self._by_key: dict[tuple[int, str], dict[WaitingKey, None]] = {}
+        for waiting in keys:
+            self.add(waiting)
+
+    def __len__(self) -> int:
+        """Return the number of different keys."""
+        return len(self._by_key)
+
+    def __iter__(self) -> Iterator[WaitingKey]:
+        return iter(self._by_call.values())
+
+    def add(self, waiting: WaitingKey) -> None:
+        """Add the key of a call that has just been parked."""
+        self._by_call[waiting.session, waiting.seq] = waiting
+        self._by_key.setdefault((waiting.object_id, waiting.key.text), {})[waiting] = None
+
+    def find(self, object_id: int, key: str) -> list[WaitingKey]:
+        """Return the calls of an object that wait with this key, the oldest first."""
+        return list(self._by_key.get((object_id, key), ()))
+
+    def pop(self, session: int, seq: int) -> WaitingKey | None:
+        """Remove and return the key of a call, or None if the call has none."""
+        waiting = self._by_call.pop((session, seq), None)
+        if waiting is not None:
+            name = waiting.object_id, waiting.key.text
+            del self._by_key[name][waiting]
+            if not self._by_key[name]:
+                del self._by_key[name]
+        return waiting

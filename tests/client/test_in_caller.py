@@ -130,16 +130,18 @@ def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEn
 
 
 def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: LocalEnsemble) -> None:
-    jobs = ensemble.make(WorkQueue, 2)
+    jobs = ensemble.make(WorkQueue, 2, retry_delay=0)
     jobs.put_many(["bad", "good"])
     with pytest.raises(KeyError), jobs.processing() as delivery:
         raise KeyError(delivery.item)
     with jobs.processing() as delivery:
         assert (delivery.item, holders(jobs)) == ("good", [None])
         delivery.__dict__["item"] = (each for each in "It cannot be pickled, and is not sent back.")
-    with pytest.raises(KeyboardInterrupt), jobs.processing():
-        raise KeyboardInterrupt("stop")
-    assert [(each.item, each.reason) for each in jobs.dead_letters()] == [("bad", "KeyboardInterrupt: stop")]
+    for error in (KeyboardInterrupt, SystemExit, asyncio.CancelledError, ValueError):  # Only the last is a failure.
+        with pytest.raises(error), jobs.processing() as delivery:
+            raise error("stop")
+        assert delivery.attempt == 2
+    assert [(each.item, each.reason) for each in jobs.dead_letters()] == [("bad", "ValueError: stop")]
     for timeout in (0, 0.01):
         with pytest.raises(queue.Empty), jobs.processing(timeout):
             raise AssertionError("there is no item")
@@ -165,7 +167,7 @@ def test_the_timeout_of_processing_holds_without_a_leader(monkeypatch: pytest.Mo
 
 
 def test_processing_leaves_a_delivery_alone_that_is_over(ensemble: LocalEnsemble) -> None:
-    jobs = ensemble.make(WorkQueue)
+    jobs = ensemble.make(WorkQueue, retry_delay=0)
     jobs.put_nowait("job")
     with jobs.processing() as first:
         assert jobs.nack(first) is True
@@ -173,7 +175,7 @@ def test_processing_leaves_a_delivery_alone_that_is_over(ensemble: LocalEnsemble
     assert jobs.ack(second) is True
 
 
-def test_async_processing_acks_and_nacks_if_its_task_is_cancelled(ensemble: LocalEnsemble) -> None:
+def test_async_processing_uses_no_attempt_if_its_task_is_cancelled(ensemble: LocalEnsemble) -> None:
     jobs = ensemble.make(WorkQueue)
 
     async def hang(began: asyncio.Event) -> None:
@@ -193,22 +195,22 @@ def test_async_processing_acks_and_nacks_if_its_task_is_cancelled(ensemble: Loca
         async with jobs.processing() as delivery:
             return int(delivery.attempt)
 
-    assert asyncio.run(asyncio.wait_for(work(), 20)) == 2
+    assert asyncio.run(asyncio.wait_for(work(), 20)) == 1
     assert (jobs.qsize(), holders(jobs)) == (0, [])
 
 
-def test_processing_nacks_if_its_exit_function_never_runs(
+def test_processing_hands_its_item_back_if_its_exit_function_never_runs(
     ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: Any) -> None:
         raise KeyboardInterrupt
 
-    jobs = ensemble.make(WorkQueue)
+    jobs = ensemble.make(WorkQueue, retry_delay=0)
     jobs.put("job")
     monkeypatch.setattr("concoord_ray.client.blocks.ContextManager._leaving", interrupted)
     with pytest.raises(KeyboardInterrupt), jobs.processing():
         pass
-    assert jobs.receive.options(timeout=20)().attempt == 2
+    assert jobs.receive.options(timeout=20)().attempt == 1
 
 
 def test_an_item_that_cannot_be_unpickled_does_not_block_its_queue(
@@ -217,7 +219,7 @@ def test_an_item_that_cannot_be_unpickled_does_not_block_its_queue(
     def refuse(*_: Any) -> None:
         raise ImportError
 
-    jobs = ensemble.make(WorkQueue)
+    jobs = ensemble.make(WorkQueue, retry_delay=0)
     jobs.put_many(["foreign", "good"])
     with monkeypatch.context() as patch:
         patch.setattr("concoord_ray.client.calls.decode", refuse)

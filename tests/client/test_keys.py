@@ -162,6 +162,6 @@ def test_options_refuses_a_bad_key_and_a_method_that_waits() -> None:
     for key, error in ((17, TypeError), ("", ValueError), ("é" * 128, ValueError)):
         with pytest.raises(error, match="idempotency_key"):
             jobs.put_nowait.options(idempotency_key=key)
-    for method in (jobs.put, jobs.get_nowait, concoord.MultiLock(["a"]).acquire):
+    for method in (jobs.join, jobs.get_nowait, concoord.MultiLock(["a"]).acquire):
         with pytest.raises(concoord.IdempotencyError, match="cannot have an idempotency key"):
             method.options(idempotency_key="a")

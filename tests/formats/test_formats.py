@@ -80,7 +80,8 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert holder.call(ids["lingering"], "locked") is False
     assert [holder.call(ids["timed"], method) for method in ("value", "lost")] == [2, True]
     assert [each.item for each in holder.call(ids["tasks"], "dead_letters")] == ["dead"]
-    *granted, delivery, _ = (result(reply) for reply in holder.send(CloseSession()))
+    *granted, _ = (result(reply) for reply in holder.send(CloseSession()))
+    (delivery,) = map(result, log.pass_time(7.5))  # The longest delay of a first retry.
     assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)
     assert log.open().call(ids["tasks"], "qsize") == 1
 

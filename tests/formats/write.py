@@ -92,7 +92,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     holder.call(ids["Queue"], "get")
     holder.call(ids["tasks"], "put", "dead")
     for _ in range(2):
-        holder.call(ids["tasks"], "nack", holder.call(ids["tasks"], "receive"))
+        holder.call(ids["tasks"], "nack", holder.call(ids["tasks"], "receive"), 0)
     holder.call(ids["tasks"], "put", "task")
     holder.call(ids["tasks"], "put", "later", delay=30)
     holder.call(ids["WorkQueue"], "put", holder.call(ids["tasks"], "receive"))

@@ -72,7 +72,7 @@ def test_a_thousand_items_are_each_acknowledged_once_or_dead(own_ensemble: MakeE
 
     journal.touch()
     faults = Faults(own_ensemble(session_ttl_s=30))
-    jobs = concoord.WorkQueue.options(ensemble=faults.ensemble.name).remote(MAX_ATTEMPTS, visibility_timeout=4)
+    jobs = concoord.WorkQueue.options(ensemble=faults.ensemble.name).remote(MAX_ATTEMPTS, 4, retry_delay=0.05)
     consumers = [consume.remote(jobs) for _ in range(3)]
     for first in (0, ITEMS // 2):
         faults.wait_ready()
@@ -114,7 +114,7 @@ def test_deliveries_pass_between_processes_and_come_back_from_failed_and_killed_
     def finish(jobs: Any, delivery: concoord.Delivery[str]) -> tuple[str, bool]:
         return delivery.item, jobs.ack(delivery)
 
-    jobs = concoord.WorkQueue.remote()
+    jobs = concoord.WorkQueue.remote(retry_delay=0)
     cancelled = jobs.receive.remote()
     until(lambda: jobs.inspect().waiting)
     ray.cancel(cancelled)
@@ -129,3 +129,21 @@ def test_deliveries_pass_between_processes_and_come_back_from_failed_and_killed_
     assert ray.get(finish.remote(jobs, delivery), timeout=WAIT_S) == ("job", True)
     assert ray.get(jobs.ack.remote(delivery), timeout=WAIT_S) is False
     jobs.join.options(timeout=WAIT_S)()
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_one_task_receives_detached_and_the_next_acknowledges() -> None:
+    @ray.remote
+    def read(jobs: Any) -> Any:
+        return jobs.receive(detach=True), jobs.receive()
+
+    @ray.remote
+    def write(jobs: Any, deliveries: Any) -> list[bool]:
+        return [jobs.ack(each) for each in deliveries]
+
+    jobs = concoord.WorkQueue.remote(visibility_timeout=600)
+    jobs.put_many("ab")
+    deliveries = read.remote(jobs)
+    ray.get(deliveries, timeout=WAIT_S)
+    until(lambda: jobs.stats().in_flight == 1)  # The end of the task has been noticed.
+    assert ray.get(write.remote(jobs, deliveries), timeout=WAIT_S) == [True, False]

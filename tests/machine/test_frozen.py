@@ -71,7 +71,7 @@ def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
 def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: bool) -> None:
     log = FreezingLog()
     client, gone = log.open(), log.open()
-    queue = client.create(WorkQueue)
+    queue = client.create(WorkQueue, retry_delay=0)
     client.call(queue, "put_many", ["gone", "task", "alive", "cancelled"])
     gone.call(queue, "receive")
     for owner in ("main@task", "main", "main"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import sys
 import time
 from typing import Any
@@ -10,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import IdempotencyError, Quarantined
+from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
 from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Counter, Lock, Queue
+from concoord_ray.objects import Counter, Lock, PriorityQueue, Queue, WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Batch, Call, CallKey, Cancel, CloseSession, Delete, Resume, Verdict
 from concoord_ray.runtime.methods import readonly
@@ -58,8 +59,8 @@ class LaterTill(Till):
         return "added"
 
 
-def keyed(key: str, object_id: int, method: str, *args: Any) -> Call:
-    return replace(calling(object_id, method, *args), key=CallKey(key, repr(args).encode()))
+def keyed(key: str, object_id: int, method: str, *args: Any, **kwargs: Any) -> Call:
+    return replace(calling(object_id, method, *args, **kwargs), key=CallKey(key, repr(args).encode()))
 
 
 def limited(**settings: Any) -> Client:
@@ -191,6 +192,76 @@ def test_cancelling_an_executed_call_undoes_nothing() -> None:
     assert client.call(jobs, "qsize") == 1
     client.ask(keyed("a", jobs, "put_nowait", "job"))
     assert client.call(jobs, "qsize") == 1
+
+
+each_queue = pytest.mark.parametrize(
+    ("cls", "take"), [(Queue, "get_many"), (PriorityQueue, "get_many"), (WorkQueue, "receive_many")]
+)
+
+
+@each_queue
+def test_a_put_that_is_refused_times_out_or_is_cancelled_uses_up_no_key(cls: type, take: str) -> None:
+    log = AlwaysRestoredLog()
+    client, dying = log.open(), log.open()
+    jobs, put = client.create(cls, maxsize=1), "put_nowait"
+    client.call(jobs, "put", "first")
+    assert type(error(client.ask(keyed("a", jobs, put, "job")))) is queue.Full
+    assert client.send(keyed("a", jobs, "put", "job", timeout=1)) == []
+    assert [type(error(reply)) for reply in log.pass_time(1)] == [queue.Full]
+    assert client.send(keyed("a", jobs, "put", "job")) == dying.send(keyed("a", jobs, "put", "job")) == []
+    client.send(Cancel(client.seq))
+    dying.send(CloseSession())
+    client.call(jobs, take, 1)
+    assert result(client.ask(keyed("a", jobs, put, "job"))) == result(client.ask(keyed("a", jobs, put, "job")))
+    assert client.call(jobs, "qsize") == 1
+    client.send(keyed("b", jobs, "put", "late"))
+    assert type(error(client.send(calling(jobs, "shutdown"))[0])) is ShutDown
+    assert (len(log.machines[0].state.keys), len(log.machines[0].state.waiting_keys)) == (1, 0)
+
+
+@each_queue
+def test_of_the_puts_that_wait_with_one_key_the_first_counts_and_answers_for_all(cls: type, take: str) -> None:
+    log = AlwaysRestoredLog()
+    consumer, first, second, other = (log.open() for _ in range(4))
+    jobs = consumer.create(cls, maxsize=4)
+    consumer.call(jobs, "put_many", "wxyz")
+    for client, items in ((first, "ab"), (second, "ab"), (other, "c")):
+        assert client.send(keyed("a", jobs, "put_many", items)) == []
+    replies = consumer.send(calling(jobs, take, 4))
+    assert refused(other.only(replies)) == "IdempotencyError"
+    ids = result(first.only(replies))
+    for client in (first, second):
+        assert result(client.only(replies)) == ids
+        client.ask(Cancel(client.seq))
+    assert result(other.ask(keyed("a", jobs, "put_many", "ab"))) == ids
+    assert (consumer.call(jobs, "qsize"), log.machines[0].state.n_parked) == (2, 0)
+
+
+def test_a_put_that_times_out_makes_way_for_a_smaller_one_with_its_key() -> None:
+    client = Log().open()
+    jobs = client.create(Queue, 2)
+    client.call(jobs, "put", "first")
+    client.send(keyed("a", jobs, "put_many", "ab", timeout=1))
+    client.send(keyed("a", jobs, "put_many", "c"))
+    smaller, larger = client.log.pass_time(1)
+    assert (result(smaller), type(error(larger))) == (None, queue.Full)
+
+
+def test_many_pairs_of_waiting_puts_are_served_in_one_step() -> None:
+    client = Log().open()
+    jobs = client.create(WorkQueue, maxsize=1)
+    client.call(jobs, "put", "first")
+    client.log.decide(*(client.entry(keyed(str(n // 2), jobs, "put", n // 2)) for n in range(1000)))
+    assert len(client.send(calling(jobs, "configure", maxsize=0))) == 1001
+    assert client.call(jobs, "qsize") == 501
+
+
+def test_the_key_of_a_waiting_put_counts_towards_the_limit() -> None:
+    client = limited(max_idempotency_keys=1)
+    jobs = client.create(Queue, 1)
+    client.call(jobs, "put", "first")
+    assert client.send(keyed("a", jobs, "put", "job")) == client.send(keyed("a", jobs, "put", "job")) == []
+    assert refused(client.ask(keyed("b", jobs, "put", "job"))) == "Overloaded"
 
 
 def test_keys_outlive_an_upgrade_and_a_missing_method_uses_up_none() -> None:

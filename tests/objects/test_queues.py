@@ -284,7 +284,8 @@ def test_a_shut_down_queue_returns_what_is_left_and_accepts_no_put() -> None:
     assert story.does("p", "put", "c") == {"p": ShutDown}
     assert story.does("g", "get") == {"g": "a"}
     assert story.does("g", "get") == {"g": ShutDown}
-    assert story.does("g", "get_nowait") == {"g": ShutDown}
+    assert "has no more items" in str(story.fails("g", "get_nowait"))
+    assert "accepts no more items" in str(story.fails("p", "put_nowait", "c"))
 
 
 def test_shutdown_ends_waiting_gets_and_immediate_shutdown_drops_items() -> None:

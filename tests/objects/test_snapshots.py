@@ -16,6 +16,7 @@ from concoord_ray import objects
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.commands import (
+    EDITION,
     NO_SLOT_AFTER,
     Batch,
     Cancel,
@@ -126,9 +127,14 @@ def _queue(put: Draw) -> tuple[Use, ...]:
 
 
 def _receipt(rng: random.Random) -> dict[str, Any]:
-    """Guess the receipt of one of the first deliveries."""
-    item_id = rng.randint(1, 4)
-    return {"delivery": f"{item_id}/{item_id + rng.randint(0, 1)}"}
+    return {"delivery": rng.randint(0, 1)}
+
+
+class NumberedWork(objects.WorkQueue[Any]):
+    """Takes the place of a delivery among those in flight for its receipt, which a random log could not guess."""
+
+    def _find(self, delivery: Any) -> Any:
+        return super()._find([*self._in_flight, "over", "over"][delivery])
 
 
 FAMILIES = {
@@ -170,16 +176,20 @@ FAMILIES = {
     "lifo queue": Family(((objects.LifoQueue, 2),), _queue(lambda rng: [rng.random()])),
     "priority queue": Family(((objects.PriorityQueue, 3),), _queue(lambda rng: rng.randint(1, 9))),
     "work queue": Family(
-        ((objects.WorkQueue, 2, 0.5, 3),),
+        ((NumberedWork, 2, 0.5, 3),),
         (
             Use(1, "put", lambda rng: {"item": [rng.random()], "delay": rng.choice((0, 0.4)), **_timeout(rng)}, 3),
             Use(1, "put_many", lambda rng: {"items": "ab", "delay": rng.choice((0, 0.4))}),
             Use(1, "receive", _timeout, 4),
+            Use(1, "put", lambda rng: {"item": "ranked", "priority": rng.choice((-1, 1))}),
             Use(1, "receive_many", _number("n", 3)),
+            Use(1, "receive", lambda _: {"detach": True}),
+            Use(1, "configure", lambda rng: {"retry_delay": rng.choice((0, 0.2)), "maxsize": rng.randint(2, 4)}, 2),
+            Use(1, "release", _receipt),
             Use(1, "ack", _receipt, 3),
             Use(1, "nack", lambda rng: {**_receipt(rng), "delay": rng.choice((0, 0.4))}, 3),
             Use(1, "extend", lambda rng: {**_receipt(rng), "seconds": 1}, 2),
-            *(Use(1, method) for method in ("dead_letters", "redrive", "join", "inspect")),
+            *(Use(1, method) for method in ("dead_letters", "redrive", "join", "inspect", "stats")),
         ),
     ),
     "election": Family(
@@ -221,7 +231,7 @@ class RandomLog:
             self.batches.append(self._batch([self._entry() for _ in range(self.rng.randint(1, 3))]))
 
     def _batch(self, entries: list[Entry]) -> bytes:
-        return encode_message(Batch(self._time_ns, self._time_ns, tuple(entries)))
+        return encode_message(Batch(self._time_ns, self._time_ns, tuple(entries), edition=EDITION))
 
     def _open(self) -> Entry:
         self._opened += 1

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 import queue
-from dataclasses import dataclass
+import random
+from dataclasses import astuple, dataclass
 from typing import Any
 
 import pytest
 import ray
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
-from concoord_ray.protocol.commands import Cancel
-from tests.machine.log import Handle
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, CallKey
+from tests.machine.log import Handle, calling, error, result
 from tests.objects.calls import RestoredStory, Story
 
 
@@ -32,10 +34,10 @@ def drain(story: Story) -> list[tuple[Any, int]]:
 
 @pytest.mark.parametrize("task", [None, "task"])
 def test_only_the_unfinished_items_of_an_ended_receiver_come_back(task: str | None) -> None:
-    story = RestoredStory(WorkQueue)
-    story.call("p", "put_many", "abc")
+    story = RestoredStory(WorkQueue, retry_delay=0)
+    ids = story.call("p", "put_many", "abc")
     a, b = story.call("dead", "receive_many", 2, owner="main" if task is None else "main@task")
-    assert [(each.item, each.id, each.attempt) for each in (a, b)] == [("a", 1, 1), ("b", 2, 1)]
+    assert [(each.item, each.id, each.attempt) for each in (a, b)] == [("a", ids[0], 1), ("b", ids[1], 1)]
     assert story.call("another", "ack", b) is True
     assert len(story.read("inspect").holders) == 1
     story.end("dead", task)
@@ -44,8 +46,8 @@ def test_only_the_unfinished_items_of_an_ended_receiver_come_back(task: str | No
 
 
 def test_an_item_that_kills_its_receivers_holds_up_no_other_and_becomes_a_dead_letter() -> None:
-    story = Story(WorkQueue)
-    story.call("p", "put_many", ["poison", "good"])
+    story = Story(WorkQueue, retry_delay=0)
+    poison, _ = story.call("p", "put_many", ["poison", "good"])
     story.waits("j", "join")
     story.call("worker", "receive")
     story.ends("worker")
@@ -54,12 +56,12 @@ def test_an_item_that_kills_its_receivers_holds_up_no_other_and_becomes_a_dead_l
     for attempt in range(2, 6):
         assert story.call("worker", "receive").attempt == attempt
         assert story.ends("worker") == ({"j": None} if attempt == 5 else {})
-    assert story.read("dead_letters") == [DeadLetter("poison", 1, 5, "the receiver's process or Ray task ended")]
+    assert story.read("dead_letters") == [DeadLetter("poison", poison, 5, "the receiver's process or Ray task ended")]
 
 
 def test_the_idle_workers_of_a_lost_node_do_not_use_up_the_attempts_of_an_item() -> None:
     """They still wait until their sessions expire, which they do one after another within a second."""
-    story, lost = RestoredStory(WorkQueue), [f"lost {number}" for number in range(8)]
+    story, lost = RestoredStory(WorkQueue, retry_delay=0), [f"lost {number}" for number in range(8)]
     for name in (*lost, "alive"):
         story.does(name, "receive")
     story.does("p", "put", "a")
@@ -71,7 +73,7 @@ def test_the_idle_workers_of_a_lost_node_do_not_use_up_the_attempts_of_an_item()
 
 
 def test_an_item_comes_back_after_its_visibility_timeout_unless_that_is_extended() -> None:
-    story = RestoredStory(WorkQueue, visibility_timeout=10)
+    story = RestoredStory(WorkQueue, visibility_timeout=10, retry_delay=0)
     story.call("p", "put_many", "ab")
     a, b = story.call("hung", "receive_many", 2)
     story.does("first", "receive")
@@ -116,7 +118,7 @@ def test_delayed_items_take_room_and_wait_for_their_time() -> None:
     assert story.does("early", "receive", timeout=1) == story.does("c", "receive_many", 9) == {}
     assert story.waits_for(4) == {"impatient": queue.Full, "early": queue.Empty}
     told = story.waits_for(1)
-    assert ([each.item for each in told["c"]], told["p"]) == (["a", "b"], None)
+    assert ([each.item for each in told["c"]], type(told["p"])) == (["a", "b"], int)
     story.call("c", "nack", told["c"][0], delay=1)
     assert story.read("inspect").primitive == "<DWorkQueue ready=0 delayed=2 in_flight=1 dead=0>"
     story.waits_for(2)
@@ -125,12 +127,12 @@ def test_delayed_items_take_room_and_wait_for_their_time() -> None:
 
 def test_dead_letters_can_be_put_back_or_discarded() -> None:
     story = RestoredStory(WorkQueue, max_attempts=1)
-    story.call("p", "put_many", "abc")
+    a, b, _ = story.call("p", "put_many", "abc")
     for delivery in story.call("c", "receive_many", 3):
         story.call("c", "nack", delivery, 60, reason=f"no {delivery.item}")
-    assert story.call("p", "dead_letters", 1) == [DeadLetter("a", 1, 1, "no a")]
-    assert story.does("p", "redrive", [1, "b"]) == {"p": TypeError}
-    assert story.call("p", "discard_dead_letters", [2, 2, 9]) == 1
+    assert story.call("p", "dead_letters", 1) == [DeadLetter("a", a, 1, "no a")]
+    assert story.does("p", "redrive", [a, "b"]) == {"p": TypeError}
+    assert story.call("p", "discard_dead_letters", [b, b, 9]) == 1
     story.call("p", "shutdown")
     assert story.call("p", "redrive", story.read("dead_letters")[1:]) == 1
     assert story.call("p", "redrive") == 1
@@ -148,7 +150,7 @@ def test_a_cancelled_receive_is_no_attempt_and_its_items_come_first() -> None:
 
 
 def test_a_cancelled_put_removes_the_items_that_were_not_delivered() -> None:
-    story = RestoredStory(WorkQueue)
+    story = RestoredStory(WorkQueue, retry_delay=0)
     story.does("p", "put_many", "abc")
     story.does("q", "put", "later", 5)
     a, _ = story.call("c", "receive_many", 2)
@@ -171,7 +173,7 @@ def test_receive_waits_after_shutdown_until_all_work_is_finished() -> None:
     assert story.does("c", "nack", delivery, 1) == {"c": True}
     delivery = story.waits_for(1)["first"]
     assert story.does("c", "ack", delivery) == {"c": True, "second": ShutDown, "j": None}
-    assert story.does("c", "receive", 0) == {"c": ShutDown}
+    assert "has no more items" in str(story.fails("c", "receive", 0))
 
 
 def test_an_immediate_shutdown_drops_the_items_that_wait_or_come_back() -> None:
@@ -188,7 +190,8 @@ def test_an_immediate_shutdown_drops_the_items_that_wait_or_come_back() -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"max_attempts": 0}, {"visibility_timeout": 0}, {"visibility_timeout": float("nan")}]
+    "arguments",
+    [{"max_attempts": 0}, {"visibility_timeout": 0}, {"visibility_timeout": float("nan")}, {"retry_delay": -1}],
 )
 def test_a_work_queue_refuses_limits_that_allow_nothing(arguments: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="give"):
@@ -199,16 +202,17 @@ def test_a_call_with_a_bad_argument_changes_nothing() -> None:
     story = Story(WorkQueue)
     story.call("p", "put", "a")
     delivery = story.call("c", "receive")
-    for error, *call in (
+    for expected, *call in (
         (TypeError, "ack", delivery.id),
         (TypeError, "put", "b", False),
         (TypeError, "extend", delivery, None),
         (ValueError, "put", "b", float("inf")),
         (ValueError, "nack", delivery, -1),
+        (TypeError, "remove", delivery),
         (ValueError, "receive", -1),
         (ValueError, "receive_many", 0),
     ):
-        assert story.does("c", *call) == {"c": error}
+        assert story.does("c", *call) == {"c": expected}
     assert story.read("inspect").primitive == "<DWorkQueue ready=0 delayed=0 in_flight=1 dead=0>"
 
 
@@ -223,13 +227,152 @@ def test_put_nowait_with_a_key_puts_once(concoord_local: Any) -> None:
 
 def test_a_delivery_can_be_finished_whatever_has_become_of_its_item(concoord_local: Any) -> None:
     jobs, counter = concoord.WorkQueue.remote(), concoord.Counter.remote()
-    jobs.put_many([{}, {}, counter])
-    first, second, third = jobs.receive_many(3)
-    first.item["result"] = second.item["result"] = (each for each in "It cannot be pickled.")
+    jobs.put_many([{}, {}, counter, {}])
+    first, second, third, fourth = jobs.receive_many(4)
+    first.item["result"] = second.item["result"] = fourth.item["result"] = (each for each in "It cannot be pickled.")
     concoord.delete(counter)
     assert jobs.extend(delivery=first, seconds=5) is jobs.ack(first) is jobs.ack.options(timeout=60)(third) is True
-    assert ray.get(jobs.nack.remote(second)) is True
+    assert ray.get(jobs.nack.remote(second)) is jobs.release(fourth) is True
     assert "Acknowledge a delivery" in str(jobs.ack.__doc__)
+
+
+def waits_s(story: Story, failures: int) -> list[float]:
+    """Put an item, let it fail again and again, and return how long it has waited each time. Then remove it."""
+    item_id, found = story.call("p", "put", "a"), []
+    for _ in range(failures):
+        story.call("c", "nack", story.call("c", "receive"))
+        found.append(((story.log.applied.next_deadline_ns or 0) - story.log.time_ns) / 1e9)
+        story.passes(found[-1])
+    assert story.call("p", "remove", item_id) is True
+    return found
+
+
+def test_retry_delays_double_up_to_their_limit_and_differ_between_items() -> None:
+    story = Story(WorkQueue, max_attempts=None, retry_delay=2, max_retry_delay=30)
+    of_items = [waits_s(story, 6) for _ in range(8)]
+    limits = (2, 3), (4, 6), (8, 12), (16, 24), (20, 30), (20, 30)
+    for found, (least, most) in zip(zip(*of_items, strict=True), limits, strict=True):
+        assert least <= min(found) < max(found) - least / 10 < max(found) <= most
+    story.call("p", "configure", max_retry_delay=1)
+    assert waits_s(story, 2) == [1, 1]
+
+
+@pytest.mark.parametrize("failure", ["nack", "end", "timeout"])
+def test_with_the_defaults_a_job_outlasts_an_outage_of_a_minute(failure: str) -> None:
+    story = Story(WorkQueue, visibility_timeout=0.25)
+    story.call("p", "put_many", range(10))
+    for _ in range(60):
+        for delivery in [] if story.read("stats").ready == 0 else story.call("c", "receive_many", 10):
+            assert failure != "nack" or story.call("c", "nack", delivery)
+        if failure == "end":
+            story.session("c")
+            story.ends("c")
+        story.passes(1)
+    story.passes(60)
+    assert sorted(item for item, _ in drain(story)) == list(range(10))
+
+
+def test_released_items_come_first_in_their_order_and_have_used_no_attempt() -> None:
+    story = RestoredStory(WorkQueue, max_attempts=1)
+    story.call("p", "put_many", "abcd")
+    for order in itertools.permutations(range(3)):
+        prefetched = story.call("c", "receive_many", 3)
+        assert [story.call("c", "release", prefetched[index]) for index in (*order, 0)] == [True, True, True, False]
+    assert drain(story) == [("a", 1), ("b", 1), ("c", 1), ("d", 1)]
+
+
+def test_a_job_that_is_always_interrupted_holds_up_no_other_and_becomes_a_dead_letter() -> None:
+    story = Story(WorkQueue, max_attempts=2, retry_delay=0)
+    story.call("p", "put_many", ["hangs", "good"])
+    attempts = []
+    while story.read("qsize"):
+        delivery = story.call("c", "receive")
+        attempts.append((delivery.item, delivery.attempt))
+        assert len(attempts) < 20
+        if delivery.item == "hangs":
+            story.call("c", "end_processing", delivery.receipt, "a timeout", is_interrupted=True)
+    assert attempts == [("hangs", 1), ("good", 1), *[("hangs", 1)] * 10, ("hangs", 2)]
+    assert story.read("dead_letters")[0].reason == "interrupted 12 times, at last by a timeout"
+
+
+@pytest.mark.parametrize("task", [None, "task"])
+def test_a_detached_delivery_outlives_its_receiver_until_its_visibility_timeout(task: str | None) -> None:
+    story, owner = RestoredStory(WorkQueue, visibility_timeout=10, retry_delay=0), f"main@{task or ''}"
+    story.call("p", "put_many", "abc")
+    a, _ = story.call("c", "receive_many", 2, detach=True, owner=owner)
+    story.call("c", "receive", owner=owner)
+    story.end("c", task)
+    story.waits_for(9)
+    assert len(story.read("inspect").holders) == 2
+    assert story.call("writer", "ack", a) is True
+    story.waits_for(1)
+    assert drain(story) == [("c", 2), ("b", 2)]
+
+
+def test_a_detached_receive_goes_on_waiting_when_its_task_has_ended() -> None:
+    story = RestoredStory(WorkQueue, visibility_timeout=10)
+    story.does("c:main@task", "receive", detach=True)
+    assert story.end("c", "task") == {}
+    assert story.does("p", "put", "a")["c:main@task"].item == "a"
+
+
+def test_detach_needs_a_visibility_timeout() -> None:
+    story = RestoredStory(WorkQueue)
+    assert "visibility_timeout=" in str(story.fails("c", "receive", detach=True))
+    story.call("p", "configure", visibility_timeout=10)
+    assert story.does("detached", "receive_many", 2, detach=True) == story.does("c", "receive") == {}
+    assert story.does("p", "configure", visibility_timeout=None) == {"p": None, "detached": ValueError}
+
+
+def test_configure_changes_all_that_is_given_or_nothing_and_applies_to_waiting_puts() -> None:
+    story = RestoredStory(WorkQueue, maxsize=3, retry_delay=0)
+    story.call("p", "put_many", "ab")
+    assert story.does("large", "put_many", "cde") == story.does("small", "put", "f") == {}
+    assert story.does("x", "configure", maxsize=9, retry_delay=-1) == {"x": ValueError}
+    assert story.does("x", "configure", maxsize=2) == {"x": None, "large": ValueError}
+    assert story.does("x", "configure", maxsize=3).keys() == {"x", "small"}
+    for delivery in story.call("c", "receive_many", 3):
+        story.call("c", "nack", delivery)
+    story.call("x", "configure", max_attempts=1)
+    story.call("c", "nack", story.call("c", "receive"))
+    assert [(each.item, each.attempts) for each in story.read("dead_letters")] == [("a", 2)]
+
+
+def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_another_ensemble() -> None:
+    story, ids = Story(WorkQueue), []
+    client, backup = story.session("p"), story.log.machines[0].snapshot()
+    for count in (1, 999, 1000, 1001, 1):
+        ids += client.call(client.create(WorkQueue), "put_many", range(count))
+    for name, generation in (("here", 1_800_000_000), ("here", 1_800_002_048), ("elsewhere", 0)):
+        moving, later = StateMachine("here"), StateMachine(name, generation=generation)
+        moving.restore(backup)
+        later.restore(moving.moved_to(name))
+        put = client.entry(calling(story.object_id, "put_many", range(100)))
+        later.apply_batch(later.next_slot, Batch(story.log.time_ns, story.log.time_ns, (put,), edition=EDITION))
+        ids += result(client.only(later.take_applied().replies))
+    assert len(set(ids)) == len(ids)
+    assert max(ids) < 2**53
+
+
+def test_a_log_of_the_first_edition_is_replayed_as_it_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.1.0 gives these answers."""
+    with monkeypatch.context() as patch:
+        patch.setattr("tests.machine.restored.EDITION", FIRST_EDITION)
+        story = RestoredStory(WorkQueue, maxsize=2)
+        client = story.session("p")
+        assert story.does("p", "put", "no", priority=1) == story.does("p", "receive", detach=True) == {"p": TypeError}
+        assert story.call("p", "put_many", "ab") is None
+        put = replace(calling(story.object_id, "put_nowait", "c"), key=CallKey("key", b""))
+        assert type(error(client.ask(put))) is queue.Full
+        story.call("c", "nack", story.call("c", "receive").receipt)
+        assert story.call("c", "receive_many", 2) == [Delivery("b", 2, 1, "2/2"), Delivery("a", 1, 2, "1/2")]
+        assert type(error(client.ask(put))) is queue.Full
+        assert story.call("c", "ack", "2/2") is True
+        story.end("c")
+        assert story.call("p", "put", "c") is None
+        assert story.does("waiting", "put", "d") == {}
+    assert brief(story.does("d", "receive")) == {"d": ("a", 3), "waiting": None}
+    assert drain(story) == [("c", 1), ("d", 1)]
 
 
 class Stage:
@@ -252,108 +395,161 @@ def test_a_method_can_acknowledge_and_have_its_effect_in_one_step() -> None:
 
 # Random calls, compared with a model.
 
-ATTEMPTS, VISIBILITY_S = 2, 3
+ATTEMPTS, VISIBILITY_S, RETRY_S = 2, 3, 1
 
 
 @dataclass
 class Job:
-    """An item of the model: "ready", "delayed", "out", "dead" or "done"."""
+    """An item of the model: "ready", "delayed", "out", "dead", "done" or "removed". Its item is its number."""
 
-    state: str
+    number: int
+    priority: int
+    state: str = "new"
+    id: int = 0
     due_s: int = 0
     attempts: int = 0
     receipt: str = ""
+    #: The session whose end takes the delivery back; empty if the delivery is detached.
     receiver: str = ""
-
-    def fail(self, now_s: int, delay_s: int = 0) -> None:
-        self.state = "dead" if self.attempts == ATTEMPTS else "delayed" if delay_s else "ready"
-        self.due_s = now_s + delay_s
 
 
 class Model:
     """Makes each call of a real queue too, and compares the results."""
 
-    def __init__(self) -> None:
-        self.story = RestoredStory(WorkQueue, ATTEMPTS, VISIBILITY_S)
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.maxsize = 4
+        story = RestoredStory if seed == 0 else Story
+        self.story = story(WorkQueue, ATTEMPTS, VISIBILITY_S, 4, retry_delay=RETRY_S, max_retry_delay=RETRY_S)
         self.jobs: list[Job] = []
         self.deliveries: list[Delivery[int]] = []
+        #: The puts that wait for room, by caller: the jobs and their delay.
+        self.puts: dict[str, tuple[list[Job], int]] = {}
+        #: What the real queue has answered in this step, and the model has not accounted for yet.
+        self.told: dict[str, Any] = {}
         self.now_s = 0
 
-    def having(self, state: str) -> list[Job]:
-        return [job for job in self.jobs if job.state == state]
+    def step(self) -> None:
+        steps = (self.put, self.receive) * 3 + (self.cancel_put, self.ack, self.nack, self.release, self.extend)
+        self.rng.choice((*steps, self.remove, self.end, self.wait, self.redrive, self.configure))()
+        for who, (jobs, delay_s) in list(self.puts.items()):
+            if len(self.having("ready", "delayed")) + len(jobs) > self.maxsize:
+                break
+            del self.puts[who]
+            for job, job.id in zip(jobs, self.told.pop(who), strict=True):
+                self.enqueue(job, delay_s)
+        assert self.told == {}
+        counts = tuple(len(self.having(state)) for state in ("ready", "delayed", "out", "dead", "done"))
+        assert astuple(self.story.read("stats")) == counts
+        assert {each.id for each in self.story.read("dead_letters")} == {job.id for job in self.having("dead")}
 
-    def put(self, who: str, delay_s: int, _: int) -> None:
-        self.story.call(who, "put", len(self.jobs), delay_s - 1)
-        self.jobs.append(Job("delayed" if delay_s > 1 else "ready", self.now_s + delay_s - 1))
+    def having(self, *states: str) -> list[Job]:
+        return [job for job in self.jobs if job.state in states]
 
-    def receive(self, who: str, n: int, cancels_if_0: int) -> None:
-        told = self.story.does(who, "receive_many", n, 0)[who]
+    def does(self, who: str, method: str, *args: Any, **kwargs: Any) -> Any:
+        self.told |= self.story.does(who, method, *args, **kwargs)
+        return self.told.pop(who)
+
+    def enqueue(self, job: Job, delay_s: int) -> None:
+        job.state, job.due_s = "delayed" if delay_s else "ready", self.now_s + delay_s
+
+    def fail(self, job: Job, delay_s: int = RETRY_S) -> None:
+        self.enqueue(job, delay_s)
+        if job.attempts == ATTEMPTS:
+            job.state = "dead"
+
+    def put(self) -> None:
+        who, priority, delay_s = f"put {len(self.jobs)}", self.rng.choice((-1, 0, 0, 2)), self.rng.choice((0, 0, 2))
+        if len(self.puts) < 3:
+            jobs = [Job(len(self.jobs) + n, priority) for n in range(self.rng.choice((1, 1, 3)))]
+            self.jobs += jobs
+            self.puts[who] = jobs, delay_s
+            self.told |= self.story.does(who, "put_many", [job.number for job in jobs], delay_s, priority=priority)
+
+    def cancel_put(self) -> None:
+        for who in list(self.puts)[:1]:
+            del self.puts[who]
+            self.told |= self.rng.choice((self.story.cancel, self.story.end))(who)
+
+    def receive(self) -> None:
+        who, n, detach = self.rng.choice("ab"), self.rng.randint(1, 3), self.rng.random() < 0.3
+        best = sorted((job.priority for job in self.having("ready")), reverse=True)[:n]
+        told = self.does(who, "receive_many", n, 0, detach=detach)
         deliveries = [] if told is queue.Empty else told
-        assert len(deliveries) == min(n, len(self.having("ready")))
+        assert [self.jobs[each.item].priority for each in deliveries] == best
         self.deliveries += deliveries
-        if cancels_if_0 == 0:
-            self.story.session(who).send(Cancel(self.story.session(who).seq))
+        if not self.puts and self.rng.random() < 0.2:
+            assert self.story.cancel(who) == {}
             return
         for delivery in deliveries:
             job = self.jobs[delivery.item]
-            assert (job.state, job.attempts + 1, delivery.id) == ("ready", delivery.attempt, delivery.item + 1)
-            self.jobs[delivery.item] = Job("out", self.now_s + VISIBILITY_S, delivery.attempt, delivery.receipt, who)
+            assert (job.state, job.attempts + 1, job.id) == ("ready", delivery.attempt, delivery.id)
+            job.state, job.due_s, job.attempts = "out", self.now_s + VISIBILITY_S, delivery.attempt
+            job.receipt, job.receiver = delivery.receipt, "" if detach else who
 
-    def ack(self, who: str, _: int, which: int) -> None:
-        if job := self._settle(who, "ack", which):
+    def ack(self) -> None:
+        if job := self._settle("ack"):
             job.state = "done"
 
-    def nack(self, who: str, delay_s: int, which: int) -> None:
-        if job := self._settle(who, "nack", which, delay_s - 1):
-            job.fail(self.now_s, delay_s - 1)
+    def nack(self) -> None:
+        delay_s = self.rng.choice((None, 0, 2))
+        if job := self._settle("nack", delay_s):
+            self.fail(job, RETRY_S if delay_s is None else delay_s)
 
-    def extend(self, who: str, seconds: int, which: int) -> None:
-        if job := self._settle(who, "extend", which, seconds):
+    def release(self) -> None:
+        if job := self._settle("release"):
+            job.state, job.attempts = "ready", job.attempts - 1
+
+    def extend(self) -> None:
+        seconds = self.rng.randint(1, 4)
+        if job := self._settle("extend", seconds):
             job.due_s = self.now_s + seconds
 
-    def end(self, who: str, *_: int) -> None:
+    def remove(self) -> None:
+        for job in self.rng.sample(self.jobs[-9:], min(len(self.jobs), 1)):
+            is_waiting = job.state in ("ready", "delayed")
+            assert self.does("x", "remove", job.id) is is_waiting
+            job.state = "removed" if is_waiting else job.state
+
+    def end(self) -> None:
+        who = self.rng.choice("ab")
         self.story.session(who)
         self.story.ends(who)
         for job in self.having("out"):
             if job.receiver == who:
-                job.fail(self.now_s)
+                self.fail(job)
 
-    def wait(self, _: str, seconds: int, __: int) -> None:
-        self.story.passes(seconds)
+    def wait(self) -> None:
+        seconds = self.rng.randint(1, 3)
+        self.told |= self.story.waits_for(seconds)
         self.now_s += seconds
-        for job in self.jobs:
+        for job in self.having("out", "delayed"):
             if job.due_s <= self.now_s and job.state == "out":
-                job.fail(self.now_s)
-            elif job.due_s <= self.now_s and job.state == "delayed":
+                self.fail(job)
+            elif job.due_s <= self.now_s:
                 job.state = "ready"
 
-    def redrive(self, who: str, *_: int) -> None:
-        assert self.story.call(who, "redrive") == len(self.having("dead"))
-        self.jobs = [Job("ready") if job.state == "dead" else job for job in self.jobs]
+    def redrive(self) -> None:
+        assert self.does("x", "redrive") == len(self.having("dead"))
+        for job in self.having("dead"):
+            job.state, job.attempts = "ready", 0
 
-    def _settle(self, who: str, method: str, which: int, *args: int) -> Job | None:
+    def configure(self) -> None:
+        self.maxsize = self.rng.randint(3, 8)
+        self.does("x", "configure", maxsize=self.maxsize)
+
+    def _settle(self, method: str, *args: Any) -> Job | None:
         if not self.deliveries:
             return None
-        delivery = self.deliveries[-1 - which % len(self.deliveries)]
+        delivery = self.rng.choice(self.deliveries[-4:])
         job = self.jobs[delivery.item]
         is_current = (job.state, job.receipt) == ("out", delivery.receipt)
-        assert self.story.call(who, method, delivery, *args) is is_current
+        assert self.does("x", method, delivery, *args) is is_current
         return job if is_current else None
 
 
-CALLS = st.sampled_from(["put", "receive", "receive", "receive", "ack", "nack", "extend", "end", "wait", "redrive"])
-
-
-@settings(max_examples=20)
-@given(
-    st.lists(st.tuples(CALLS, st.sampled_from("ab"), st.integers(1, 3), st.integers(0, 4)), min_size=15, max_size=30)
-)
-def test_random_calls_agree_with_a_model(calls: list[tuple[str, str, int, int]]) -> None:
-    model = Model()
-    for method, *arguments in [("put", "a", 1, 0)] * 3 + calls:
-        getattr(model, method)(*arguments)
-        counts = [len(model.having(state)) for state in ("ready", "delayed", "out", "dead")]
-        shown = "<DWorkQueue ready={} delayed={} in_flight={} dead={}>".format(*counts)
-        assert model.story.read("inspect").primitive == shown
-    dead = [number for number, job in enumerate(model.jobs) if job.state == "dead"]
-    assert sorted(each.item for each in model.story.read("dead_letters")) == dead
+@pytest.mark.parametrize("seed", range(6))
+def test_random_calls_agree_with_a_model(seed: int) -> None:
+    model = Model(seed)
+    for _ in range(120):
+        model.step()

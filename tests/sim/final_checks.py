@@ -109,21 +109,30 @@ class NothingIsLeftHeld:
 
 
 class EveryJobIsDoneOnce:
-    """Every job that was put into the work queue is acknowledged once, or is a dead letter or ready at the end."""
+    """Every job that was put into the work queue is acknowledged or removed once, or is dead or ready at the end.
+
+    All puts of one job, which share an idempotency key, return the same id.
+    """
 
     def check(self, operations: list[Operation]) -> None:
         jobs = [each for each in operations if each.object == "jobs"]
-        ordered = {each.args[0] for each in jobs if each.op == "put" and each.result is None}
+        ids = {(each.args[0], each.result) for each in jobs if each.op == "put" and type(each.result) is int}
+        ordered = {job for job, _ in ids}
+        if not len(ids) == len(ordered) == len({item_id for _, item_id in ids}):
+            raise Broken(self, f"a job has two ids, or an id has two jobs: {sorted(ids)}")
         done = Tally(each.args[0].item for each in jobs if each.op == "ack" and each.result is True)
+        done.update(each.args[0] for each in jobs if each.op == "remove" and each.result is True)
         for each in jobs:
             if each.op in ("receive_many", "dead_letters") and isinstance(each.result, list):
                 done.update(left.item for left in each.result)
         maybe = {each.args[0].item for each in jobs if each.op == "ack" and each.is_open}
+        maybe |= {each.args[0] for each in jobs if each.op == "remove" and each.is_open}
         if missing := ordered - done.keys() - maybe:
             raise Broken(self, f"jobs are lost: {sorted(missing)}")
         if twice := [job for job, times in done.items() if times > 1]:
             raise Broken(self, f"jobs are done more than once: {twice}")
-        ended = Tally(each.args[0].receipt for each in jobs if each.op in ("ack", "nack") and each.result is True)
+        endings = ("ack", "nack", "release")
+        ended = Tally(each.args[0].receipt for each in jobs if each.op in endings and each.result is True)
         if twice := [receipt for receipt, times in ended.items() if times > 1]:
             raise Broken(self, f"deliveries have ended more than once: {twice}")
 

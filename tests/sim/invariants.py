@@ -681,7 +681,10 @@ def _work_queue(queue: Any) -> str:
     if (queue._ready and len(queue._receivers)) or (first is not None and queue._has_room(len(first.note[0]))):
         return "a call waits, though there is an item or room"
     in_flight = list(queue._in_flight.values())
-    ids = [*queue._ready, *queue._delayed, *queue._dead, *(item.id for item in in_flight)]
+    ready = [item_id for line in queue._ready._lines.values() for item_id in line]
+    if len(ready) != len(queue._ready) or sorted(queue._ready._lines) != queue._ready._priorities:
+        return "the indexes of the ready items are wrong"
+    ids = [*ready, *queue._delayed, *queue._dead, *(item.id for item in in_flight)]
     if len(ids) != len(set(ids)):
         return "an item is in two places"
     if any(item.attempts > (queue._max_attempts or item.attempts) for item in in_flight):

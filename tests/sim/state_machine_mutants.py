@@ -22,6 +22,7 @@ from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.verdicts import Verdicts
+from concoord_ray.store.keys import WaitingKeys
 from concoord_ray.store.sessions import EndedSessions
 from concoord_ray.store.table import ObjectTable
 from concoord_ray.threadingobject import (
@@ -447,8 +448,9 @@ def _finds_by_id(self: Any, delivery: Any) -> Any:
     return next((item for item in self._in_flight.values() if item.id == delivery.id), None)
 
 
-def _drops(self: Any, item: Any, *_: Any) -> None:
-    self._end_delivery(item)
+def _drops(self: Any, items: Any, *_: Any, **__: Any) -> None:
+    for item in items:
+        self._end_delivery(item)
 
 
 GRANTS = (
@@ -491,6 +493,13 @@ GRANTS = (
         "a job whose attempt has failed is dropped",
         Kind.WORK,
         replacing(DWorkQueue, "_fail", _drops),
+        frozenset({"EveryJobIsDoneOnce"}),
+        20,
+    ),
+    Mutant(
+        "a put that has waited does not use up its key",
+        Kind.WORK,
+        lambda: patch.object(WaitingKeys, "add", lambda self, waiting: None),
         frozenset({"EveryJobIsDoneOnce"}),
         20,
     ),

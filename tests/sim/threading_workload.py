@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore, WorkQueue
+from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
@@ -14,6 +14,7 @@ from concoord_ray.runtime.methods import when
 from tests.objects.counted import Signals
 from tests.sim.history import Raised
 from tests.sim.invariants import Broken
+from tests.sim.work_queue_workload import QuickQueue
 from tests.sim.workload import PERMITS, Ask, EndSession, Lost, Script, Scripts, Sleep
 
 CAPACITY = 2
@@ -217,7 +218,7 @@ class GrantScripts(Scripts):
     objects = (
         ("signals", Signals, ()),
         ("permits", Semaphore, (SHARED_PERMITS,)),
-        ("jobs", WorkQueue, (None, None, QUEUE_SIZE)),
+        ("jobs", QuickQueue, (None, None, QUEUE_SIZE, 0)),
     )
     readers = 0.0
 

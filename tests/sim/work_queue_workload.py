@@ -7,7 +7,7 @@ from typing import Any
 
 from concoord_ray.objects import WorkQueue
 from concoord_ray.pickling import values
-from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.commands import Call, CallKey
 from tests.sim.workload import Ask, EndSession, Script, Scripts, Sleep
 
 MAX_ATTEMPTS = 3
@@ -17,10 +17,17 @@ MAXSIZE = 6
 LONGEST_S = 0.5
 
 
+class QuickQueue(WorkQueue[Any]):
+    """A work queue whose retries come within the time of a run."""
+
+    def __init__(self, max_attempts: int | None, visibility_s: float | None, maxsize: int, retry_s: float) -> None:
+        super().__init__(max_attempts, visibility_s, maxsize, retry_delay=retry_s, max_retry_delay=LONGEST_S)
+
+
 class WorkScripts(Scripts):
     """Threads that put jobs and work on them. A thread may finish a delivery of another thread or session."""
 
-    objects = (("jobs", WorkQueue, (MAX_ATTEMPTS, VISIBILITY_TIMEOUT_S, MAXSIZE)),)
+    objects = (("jobs", QuickQueue, (MAX_ATTEMPTS, VISIBILITY_TIMEOUT_S, MAXSIZE, 0.05)),)
     readers = 0.0
 
     def __init__(self, *args: Any) -> None:
@@ -39,21 +46,29 @@ class WorkScripts(Scripts):
         yield self._call(name, "jobs", "receive_many", 1000, 0)
 
     def _order(self, name: str) -> Script:
+        """Put a job, and sometimes remove it. Half of the jobs have a key, and other threads may put them too."""
         self._writes += 1
-        job, delay_s = f"{self._run_id}-{self._writes}", self._rng.choice((0, 0, LONGEST_S))
-        put = Call(self._ids["jobs"], "put", name, values.encode_arguments((job, delay_s), {"timeout": 0.5}))
-        yield Ask(name, "jobs", "put", (job,), put, **self._patience())
+        job, delay_s, key = f"{self._run_id}-{self._writes}", self._rng.choice((0, 0, LONGEST_S)), None
+        if self._rng.random() < 0.5:
+            job = f"order {self._writes // 2}"
+            key = CallKey(job, b"")
+        arguments = values.encode_arguments((job, delay_s), {"timeout": 0.5, "priority": self._rng.choice((0, 0, 1))})
+        put = Call(self._ids["jobs"], "put", name, arguments, key=key)
+        item_id = yield Ask(name, "jobs", "put", (job,), put, **self._patience())
+        if type(item_id) is int and self._rng.random() < 0.15:
+            remove = Call(self._ids["jobs"], "remove", name, values.encode_arguments((item_id,), {}))
+            yield Ask(name, "jobs", "remove", (job,), remove)
 
     def _work(self, name: str) -> Script:
-        arguments = values.encode_arguments((self._rng.randint(1, 3), 0.5), {})
+        arguments = values.encode_arguments((self._rng.randint(1, 3), 0.5), {"detach": self._rng.random() < 0.25})
         receive = Call(self._ids["jobs"], "receive_many", name, arguments)
         deliveries = yield Ask(name, "jobs", "receive", (), receive, **self._patience())
         for delivery in reversed(deliveries) if isinstance(deliveries, list) else ():
             yield Sleep(self._rng.uniform(0, 0.1))
-            how = self._rng.choices(("ack", "nack", "extend", "hang", "end"), (8, 4, 2, 4, 1))[0]
+            how = self._rng.choices(("ack", "nack", "release", "extend", "hang", "end"), (8, 4, 2, 2, 4, 1))[0]
             if how == "end":
                 yield EndSession()
-            elif how == "ack":
+            elif how in ("ack", "release"):
                 yield self._call(name, "jobs", how, delivery)
             elif how != "hang":
                 yield self._call(name, "jobs", how, delivery, self._rng.choice((0, LONGEST_S)))
@@ -62,7 +77,7 @@ class WorkScripts(Scripts):
 
     def _finish_late(self, name: str) -> Script:
         if self._left:
-            yield self._call(name, "jobs", self._rng.choice(("ack", "ack", "nack")), self._left.pop())
+            yield self._call(name, "jobs", self._rng.choice(("ack", "ack", "nack", "release")), self._left.pop())
 
     def _redrive(self, name: str) -> Script:
         yield self._call(name, "jobs", "redrive")

@@ -67,9 +67,9 @@ class LocalEnsemble:
         self._replica.send(Leading() if leads else NotLeader(None, has_quorum=False))
         self._replica.settle()
 
-    def make(self, cls: type, *args: Any) -> Handle[Any]:
+    def make(self, cls: type, *args: Any, **kwargs: Any) -> Handle[Any]:
         """Create an object of a class."""
-        info = self.client.call(creation(cls, *args))
+        info = self.client.call(creation(cls, *args, **kwargs))
         return self._handle(info, Lifeline.of_creator(info.object_id, self.client))
 
     def make_elsewhere(self, cls: type, *args: Any) -> Handle[Any]:

@@ -97,6 +97,8 @@ async def work_queues() -> None:
     async with jobs.processing(timeout=1) as second:
         assert_type(second.attempt, int)
     assert_type(jobs.redrive(assert_type(jobs.dead_letters(), list[concoord.DeadLetter[str]])), int)
+    assert_type(jobs.remove(assert_type(jobs.put("a", priority=1), int)), bool)
+    assert_type(jobs.stats().done, int)
     concoord.WorkQueue.remote().put(object(), delay=1)
 
     jobs.put(1)  # type: ignore[arg-type]
