@@ -41,8 +41,9 @@ client server: $(RUNTIME)
 test: $(DEV)
 	$(LOOPBACK) CONCOORD_SIM_SEEDS=50 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
 
+# With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)
-	tests/isolated.sh $(BIN)/python -m pytest $(ARGS)
+	CONCOORD_TEST_SEED=$${CONCOORD_TEST_SEED:-$$(date +%s)000} tests/isolated.sh $(BIN)/python -m pytest $(ARGS)
 
 # In an environment of their own: with Ray's libraries installed, every node of the other tests would start more slowly.
 examples:

@@ -10,15 +10,21 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from concoord_ray.classic.private_files import create_token
 from tests.pickling.releases import Load, loader
 from tests.support.certificates import make_certificates
+from tests.support.seeds import SEED
 
-# An example's duration depends more on the machine's other work than on the code.
-settings.register_profile("untimed", deadline=None)
-settings.load_profile("untimed")
+# An example's duration depends more on the machine's other work than on the code. Nor do the examples depend on earlier
+# runs, or on the literals of the modules that the tests so far have happened to import.
+settings.register_profile(
+    "repeatable", deadline=None, database=None, derandomize=not SEED, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("repeatable")
+vars(providers)["_get_local_constants"] = vars(providers)["Constants"]
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a background job of a shell. All processes that the tests start would ignore Ctrl-C and ray.cancel too.
@@ -28,8 +34,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 QUICK_SEEDS = 2
 
 
+def pytest_report_header() -> str:
+    return f"seed: {SEED} (to repeat this run, set CONCOORD_TEST_SEED={SEED})"
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Give the tests and all their processes a home directory of their own, since tokens are kept there."""
+    if SEED:
+        config.option.hypothesis_seed = str(SEED)
     home = tempfile.TemporaryDirectory(prefix="concoord-home-")
     config.add_cleanup(home.cleanup)
     # These are only read: the user's packages, and the repositories that git trusts.

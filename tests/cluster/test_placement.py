@@ -7,7 +7,7 @@ import itertools
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -139,7 +139,6 @@ KINDS = st.builds(
 COUNTS = st.integers(1, 5)
 
 
-@settings(derandomize=True)
 @given(st.lists(KINDS, min_size=1, max_size=7), COUNTS, COUNTS, st.sampled_from(["", "zone"]), st.integers(0, 9))
 def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
     kinds: list[Node], acceptors: int, replicas: int, domain: str, steps: int
@@ -162,7 +161,6 @@ def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
         assert reached == world.survives()
 
 
-@settings(derandomize=True)
 @given(
     st.lists(
         st.tuples(st.sampled_from(["join", "drain", "lose", "resize"]), COUNTS, COUNTS, st.integers(0, 6)), max_size=10

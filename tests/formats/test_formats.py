@@ -25,6 +25,8 @@ from concoord_ray.paxos.messages import Accepted
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
+from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.store.table import refuse
 from tests.disk.pieces import VIEW, opened
 from tests.formats import app
@@ -101,6 +103,18 @@ def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
     assert [result(each) for each in holder.send(calling(ids["jobs"], "add", app.Key(3), app.State.RUN))] == [None, 4]
     check_shipped_objects(holder, ids)
+
+
+@each_of(OURS)
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_shipped_objects_get_the_methods_of_this_release(path: Path, from_backup: bool) -> None:
+    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+    for machine in holder.log.machines:
+        for info in (each for each in machine.objects.named() if each.class_name in objects.PLAIN):
+            cls = objects.PLAIN[info.class_name]
+            assert info.methods == method_flags(cls)
+            assert info.about == with_declarations(info.about, cls, info.methods)
+    assert holder.call(ids["timed"], "extend", 60) is True
 
 
 @each_of(BACKUPS)

@@ -44,8 +44,8 @@ def name(short_lived: str) -> Iterator[str]:
     lock = concoord.Lock.options(name="lock", ensemble=short_lived).remote()
     semaphore = concoord.Semaphore.options(name="semaphore", ensemble=short_lived).remote(1)
     yield short_lived
-    concoord.delete(lock)
-    concoord.delete(semaphore)
+    concoord.delete(lock, force=True)
+    concoord.delete(semaphore, force=True)
 
 
 def test_a_killed_process_loses_its_locks_when_its_lease_expires(name: str, drivers: Drivers) -> None:

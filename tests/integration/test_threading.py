@@ -247,6 +247,8 @@ def test_lost_returns_false_after_a_release_and_true_after_a_forced_one(begin: B
     until(lambda: lock.inspect().awaiting_loss)
     assert lock.force_release() is True
     assert news.result(WAIT_S) is True
+    with pytest.raises(concoord.GrantLost, match="force_release"):
+        ray.get(lock.release.remote(), timeout=WAIT_S)
     with pytest.raises(RuntimeError, match="not held"):
         begin(lock.lost).result(WAIT_S)
 
@@ -259,7 +261,7 @@ def test_a_with_block_does_not_release_the_lock_of_a_later_holder() -> None:
             lock.force_release()
             assert ThreadPoolExecutor(1).submit(lock.acquire).result(WAIT_S)
 
-    with pytest.raises(RuntimeError, match="stale"):
+    with pytest.raises(concoord.GrantLost, match="force_release"):
         lose_it()
     assert lock.locked()
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
+from concoord_ray.protocol.commands import FIRST_EDITION
 from tests.machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
 
@@ -256,3 +257,12 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
             assert story.does(who, "acquire", False, n=n, ttl=ttl or None) == {who: n <= free}
             believed |= {who: (n, now + (ttl or len(steps)))} if n <= free else {}
         story.passes(1)
+
+
+def test_a_forced_release_in_a_log_of_the_first_edition_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.machine.log.EDITION", FIRST_EDITION)
+    story = Story(Lock)
+    story.call("a", "acquire")
+    story.call("b", "force_release")
+    story.call("b", "acquire")
+    assert (story.call("a", "release"), holders(story)) == (None, [])

@@ -11,6 +11,7 @@ import pytest
 
 from tests.sim.run import report, run, run_many, summarize
 from tests.sim.scenario import Kind, draw
+from tests.support.seeds import simulator_seeds
 
 SEEDS = int(os.environ.get("CONCOORD_SIM_SEEDS", "500"))
 #: Number of seeds that run whole roles: each takes as long as ten of consensus alone.
@@ -37,7 +38,7 @@ JOBS = 2
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
-    summary = summarize(run_many(range(seeds), kind, JOBS), kind)
+    summary = summarize(run_many(simulator_seeds(seeds), kind, JOBS), kind)
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == seeds
@@ -50,7 +51,7 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
 @pytest.mark.timeout(900)
 def test_consensus_keeps_all_invariants() -> None:
     seeds = 20 * SEEDS  # They take a fraction of the time of the others.
-    summary = summarize(run_many(range(seeds), Kind.PROTOCOL, JOBS), Kind.PROTOCOL)
+    summary = summarize(run_many(simulator_seeds(seeds), Kind.PROTOCOL, JOBS), Kind.PROTOCOL)
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == seeds
@@ -63,7 +64,7 @@ def test_consensus_keeps_all_invariants() -> None:
 @pytest.mark.timeout(900)
 def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() -> None:
     seeds = SEEDS // 2
-    summary = summarize(run_many(range(seeds), Kind.THIN, JOBS), Kind.THIN)
+    summary = summarize(run_many(simulator_seeds(seeds), Kind.THIN, JOBS), Kind.THIN)
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == seeds

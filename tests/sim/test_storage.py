@@ -43,6 +43,7 @@ from tests.sim.storage_faults import (
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS
+from tests.support.seeds import simulator_seeds
 
 #: Least number of events in every CI run, per hundred seeds.
 SEEN = {
@@ -64,7 +65,7 @@ SEEN = {
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_consensus_on_real_files_keeps_all_invariants() -> None:
-    summary = summarize(run_many(range(SEEDS), Kind.STORAGE, JOBS), Kind.STORAGE)
+    summary = summarize(run_many(simulator_seeds(SEEDS), Kind.STORAGE, JOBS), Kind.STORAGE)
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == SEEDS

@@ -1,0 +1,12 @@
+"""The seed of this run of the tests. It is 0 in ``make test``, and ``make test-all`` draws a fresh one."""
+
+from __future__ import annotations
+
+import os
+
+SEED = int(os.environ.get("CONCOORD_TEST_SEED", "0"))
+
+
+def simulator_seeds(count: int) -> range:
+    """Return the simulator's seeds for this run."""
+    return range(SEED, SEED + count)
