@@ -67,7 +67,7 @@ class Method(Generic[P, R]):
     class, also in processes without that class.
     """
 
-    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_timeout_s")
+    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_owner", "_timeout_s")
     __doc__ = _Doc(__doc__)
 
     def __init__(
@@ -76,6 +76,7 @@ class Method(Generic[P, R]):
         name: str,
         flags: int,
         timeout_s: float | None = None,
+        owner: str | None = None,
         key: str | None = None,
     ) -> None:
         self._handle = handle
@@ -85,6 +86,8 @@ class Method(Generic[P, R]):
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
         self._key = key
         self._timeout_s = timeout_s
+        #: The owner of this method's calls. If it is None, the thread or task that makes a call owns that call.
+        self._owner = owner
 
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
@@ -142,11 +145,15 @@ class Method(Generic[P, R]):
         if idempotency_key is not None:
             check_key(idempotency_key, self._name, self._flags)
         timeout_s, key = checked_timeout(timeout) or self._timeout_s, idempotency_key or self._key
-        return type(self)(self._handle, self._name, self._flags, timeout_s, key)
+        return type(self)(self._handle, self._name, self._flags, timeout_s, self._owner, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
+
+    def of_caller(self) -> Method[P, R]:
+        """Return this method with the current thread or task as the owner of all its calls, whoever makes them."""
+        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner(), self._key)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
@@ -165,7 +172,7 @@ class Method(Generic[P, R]):
 
         The owner is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        return self._aio(args, kwargs, current_owner())
+        return self._aio(args, kwargs, self._owner or current_owner())
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str) -> R:
         if args or kwargs:
@@ -242,7 +249,7 @@ class Method(Generic[P, R]):
 
         ``owner`` owns the call; by default the current thread or task does.
         """
-        owner = owner or current_owner()
+        owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         encoded = sent_arguments(self._flags, args, kwargs, used)
