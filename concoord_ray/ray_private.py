@@ -34,6 +34,7 @@ from weakref import ref
 import ray
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.protocol.owners import IN_TASK
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ def connection_check() -> Callable[[], bool]:
 def actor_class() -> str:
     """Return the class name of the actor that this worker runs, empty if it runs none.
 
-    If Ray's internals change: ``concoord ps`` shows an actor by its pid alone.
+    If Ray's internals change: ``concoord ps`` shows an actor without a name by its pid alone.
     """
     try:
         worker = ray._private.worker.global_worker
@@ -612,7 +613,7 @@ _thread = _ThreadTask()
 class _Attempt:
     """One attempt of one Ray task."""
 
-    __slots__ = ("code", "generator", "key", "name")
+    __slots__ = ("code", "generator", "key", "name", "title")
 
     def __init__(self, name: str, key: tuple[str, int] | None, code: CodeType | None) -> None:
         self.name = name
@@ -621,6 +622,8 @@ class _Attempt:
         self.key = key
         #: The code at the bottom of the main thread's stack.
         self.code = code
+        #: The task's name in Ray's dashboard. Only the main thread can ask for it, and does so when it is first needed.
+        self.title: str | None = None
         #: The task's generator, if the task yields. A suspended generator is not on the stack, but has not ended.
         self.generator: ref[GeneratorType[Any, Any, Any]] | None = None
 
@@ -634,6 +637,7 @@ class WorkerTasks:
 
     def __init__(self) -> None:
         self.is_actor = False
+        self._actor_name = ""
         self._attempt: _Attempt | None = None
         self._lock = threading.RLock()
         self._pid = os.getpid()
@@ -656,6 +660,18 @@ class WorkerTasks:
         if known is None or (known and not self.is_running(known)):
             known = _thread.task = self._of_new_thread()
         return known
+
+    def names_of(self, owner: str) -> tuple[str, str]:
+        """Return the names that people know an owner's Ray task and its actor by. Either may be empty."""
+        if self.is_actor:
+            self._actor_name = self._actor_name or ray.get_runtime_context().get_actor_name() or actor_class()
+            return "", self._actor_name
+        attempt = self._attempt
+        if attempt is None or owner.partition(IN_TASK)[2] != attempt.name:
+            return "", ""
+        if attempt.title is None and threading.current_thread() is threading.main_thread():
+            attempt.title = ray.get_runtime_context().get_task_name()
+        return attempt.title or ("" if attempt.code is None else attempt.code.co_name), ""
 
     def is_running(self, name: str) -> bool:
         """Return whether the task with this name runs. Any thread may call this."""

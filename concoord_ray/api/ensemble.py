@@ -9,6 +9,7 @@ meanwhile, each process stops the actors that it has started.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import os
@@ -23,6 +24,7 @@ from typing import Any, TypeVar, cast, get_origin, overload
 import ray
 from msgspec.structs import replace
 
+from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import LinkKind
@@ -58,6 +60,7 @@ from concoord_ray.protocol.commands import (
     EndSession,
     ListObjects,
     ListUses,
+    ListWaits,
     Lookup,
     ObjectInfo,
     Resume,
@@ -69,6 +72,7 @@ from concoord_ray.protocol.reports import (
     decode_report,
     decode_session_uses,
     decode_uses,
+    decode_wait_graph,
 )
 from concoord_ray.ray_private import is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
@@ -472,12 +476,19 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
-    """Return who holds what in the ensemble, since when, and who waits for it: one cheap read over all objects.
+    """Return who holds what in the ensemble, since when, who waits for it, and which owners are in a deadlock.
 
     Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
-    holders and ``limit`` waiters; the total numbers are always included. Linearizable, safe to retry.
+    holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
+    ``deadlocks``. This takes two cheap reads, one for the lists and one for the deadlocks. Safe to retry.
     """
-    return decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
+    uses = decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
+    if not uses.n_waiting:
+        return uses
+    graph = decode_wait_graph(ask(or_default(ensemble), ListWaits())[1])
+    return dataclasses.replace(
+        uses, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
+    )
 
 
 def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
@@ -486,12 +497,17 @@ def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100)
 
 
 def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
-    """Return a report on one object: its class, methods, repr and size, who holds it and who waits in it.
+    """Return a report on one object: its class, methods, repr and size, its holders, waiters and deadlocks.
 
     Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if no object has this name.
     Linearizable, safe to retry.
     """
-    return decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
+    report = decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
+    if not report.use.n_holders:
+        return report
+    found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
+    own = (each for each in found if any(use.object_id == report.info.object_id for use in each.objects))
+    return dataclasses.replace(report, deadlocks=tuple(own))
 
 
 def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:

@@ -20,6 +20,7 @@ from typing_extensions import override
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
 from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
+from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
@@ -172,9 +173,9 @@ class Method(Generic[P, R]):
 
         The owner is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        return self._aio(args, kwargs, self._owner or current_owner())
+        return self._aio(args, kwargs, self._owner or current_owner(), calling_line() if self._flags & PARKS else None)
 
-    async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str) -> R:
+    async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
         if args or kwargs:
             args, kwargs = await resolved_async(args, kwargs)
         client = self._handle.concoord_attachment().client
@@ -184,7 +185,13 @@ class Method(Generic[P, R]):
         command = self._command(client, args, kwargs, owner=owner)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         result: R = await client.call_async(
-            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags, wait_s=wait_s
+            command,
+            readonly=self._is_readonly,
+            timeout_s=self._timeout_s,
+            flags=self._flags,
+            wait_s=wait_s,
+            is_blocked=line is not None and owner == current_owner(),  # Else another task awaits the call.
+            line=line,
         )
         return result
 
@@ -217,7 +224,7 @@ class Method(Generic[P, R]):
         used: list[Any] = [self._handle]
         command = self._command(attachment.client, args, kwargs, used)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
-        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s)
+        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False)
         if values and self._key is not None:
             return start_for_ref(attachment, call, values, used, functools.partial(self._key_of_values, args, kwargs))
         return start_for_ref(attachment, call, values, used)

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from pathlib import PurePath
 from typing import Any, TypeVar
 
 import msgspec
@@ -37,7 +38,16 @@ from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import printable
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.owners import IN_TASK
-from concoord_ray.protocol.reports import MOST_BYTES, Holder, ObjectReport, ObjectUse, SessionUses, Uses, Waiting
+from concoord_ray.protocol.reports import (
+    MOST_BYTES,
+    Deadlock,
+    Holder,
+    ObjectReport,
+    ObjectUse,
+    SessionUses,
+    Uses,
+    Waiting,
+)
 
 _DEFAULTS = Config()
 _NODE_POLL_INTERVAL_S = 0.5
@@ -48,6 +58,8 @@ _HEADINGS = ("ROLE", "INDEX", "STATE", "NODE", "PID", "ADDRESS", "APPLIED")
 _NODE_CHARACTERS = 8
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
 _TASK_CHARACTERS = 16
+#: So many deadlocks are printed, and so many waits of each; ``--json`` has all.
+_MOST_OF_DEADLOCKS = 10
 
 #: How long ``init`` lets members catch up, before it warns of those that are missing.
 _SETTLING_S = 15.0
@@ -397,9 +409,9 @@ def _add_ps(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "ps",
         parents=[anywhere],
         help="show who holds what, since when, and who waits for it",
-        description="Show who holds which lock, semaphore or queue item, since when and with which fencing token, and "
-        "who waits for it. Objects in which most calls wait come first. It is one read, which costs the ensemble "
-        "little.",
+        description="Show who holds which lock, semaphore or queue item, since when, from which line and with which "
+        "fencing token, and who waits for it. Deadlocks come first, then the objects in which most calls wait. It "
+        "costs the ensemble little.",
     )
     parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_limit(parser)
@@ -415,12 +427,39 @@ def _ps(options: argparse.Namespace) -> int:
 
 
 def uses_as_text(uses: Uses) -> str:
-    """Return a line of totals, then a block for each object."""
+    """Return a line of totals, then a block for each deadlock and for each object."""
     lines = [f"Objects in use: {uses.n_used:,} of {uses.n_objects:,}. Waiting calls: {uses.n_waiting:,}."]
+    if uses.may_miss_deadlocks:
+        lines.append("So many holders are waiting that not all were searched for deadlocks.")
+    lines += deadlock_lines(uses.deadlocks)
     lines += object_lines(uses.used)
     if uses.n_used > len(uses.used):
         lines += ["", f"... and {uses.n_used - len(uses.used):,} more in use"]
     return "\n".join(lines)
+
+
+def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
+    """Return a block for each deadlock, with two lines for each wait: who waits for what, and who has that."""
+    lines = []
+    for deadlock in deadlocks[:_MOST_OF_DEADLOCKS]:
+        waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
+        rows = []
+        for use, waiting in waits[:_MOST_OF_DEADLOCKS]:
+            holder = next((each for each in use.holders if _identity(each) != _identity(waiting)), use.holders[0])
+            others = f", like {use.n_holders - 1:,} more" if use.n_holders > 1 else ""
+            rows.append((_name(waiting), f"waits for {title_of(use)}", _line(waiting), _session(waiting)))
+            rows.append((f"  {_name(holder)}", f"holds it{others}", _line(holder), _session(holder)))
+        certain = "DEADLOCK: none of these can go on. To free the others, end one with 'concoord kill-session'."
+        lines += ["", f"Possible deadlock, but {deadlock.doubt}." if deadlock.doubt else certain, *columns(rows, "  ")]
+        if len(waits) > _MOST_OF_DEADLOCKS:
+            lines.append(f"  ... and {len(waits) - _MOST_OF_DEADLOCKS:,} more wait")
+    if len(deadlocks) > _MOST_OF_DEADLOCKS:
+        lines += ["", f"... and {len(deadlocks) - _MOST_OF_DEADLOCKS:,} more cycles"]
+    return lines
+
+
+def _identity(who: Holder | Waiting) -> tuple[int, str]:
+    return who.session, who.owner
 
 
 def object_lines(used: Iterable[ObjectUse]) -> list[str]:
@@ -453,13 +492,11 @@ def _title(use: ObjectUse) -> str:
 
 
 def _holder(holder: Holder) -> tuple[str, ...]:
-    who, where = _who(holder)
-    return who, f"held {duration(holder.for_s)}", grant_of(holder), f"session {holder.session}", where
+    return _name(holder), f"held {duration(holder.for_s)}", grant_of(holder), _line(holder), _session(holder)
 
 
 def _waiting(waiting: Waiting) -> tuple[str, ...]:
-    who, where = _who(waiting)
-    return who, f"waits {duration(waiting.for_s)}", call_of(waiting), f"session {waiting.session}", where
+    return _name(waiting), f"waits {duration(waiting.for_s)}", call_of(waiting), _line(waiting), _session(waiting)
 
 
 def grant_of(holder: Holder) -> str:
@@ -474,13 +511,24 @@ def call_of(waiting: Waiting) -> str:
     return f"in {waiting.method}()" if waiting.method else ""
 
 
-def _who(who: Holder | Waiting) -> tuple[str, str]:
-    """Return two table cells for a holder or waiter: its ``name`` (if any) and process, and its thread or task."""
+def _name(who: Holder | Waiting) -> str:
+    """Return what people know a holder or waiter as: its ``name``, and its actor, its task or else its program."""
+    runs_in = f"actor {who.actor}" if who.actor else f"task {who.task}" if who.task else who.process.partition(", ")[0]
+    return runs_in if who.name is None else f"{who.name} ({runs_in})"
+
+
+def _line(who: Holder | Waiting) -> str:
+    """Return the line that acquired or waits, without the file's folders; ``--json`` has those."""
+    return f"{PurePath(who.file).name}:{who.line} in {who.function}" if who.file else ""
+
+
+def _session(who: Holder | Waiting) -> str:
+    """Return the session of a holder or waiter, with its process and its thread or task in that process."""
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
-    parts = [f"thread {thread}" if thread else "", f"task {task}" if task else ""]
+    parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]
     parts.append(f"Ray task {ray_task[:_TASK_CHARACTERS]}" if ray_task else "")
-    return who.process if who.name is None else f"{who.name} ({who.process})", ", ".join(filter(None, parts))
+    return f"session {who.session}: {', '.join(filter(None, parts))}"
 
 
 def _add_inspect(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -521,6 +569,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "fault": report.fault or None,
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
+        "deadlocks": msgspec.to_builtins(report.deadlocks),
         **use,
     }
 
@@ -545,7 +594,7 @@ def report_as_text(report: ObjectReport) -> str:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
         heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
-    return "\n".join([*object_lines([report.use])[1:], "", *lines])
+    return "\n".join([*object_lines([report.use])[1:], *deadlock_lines(report.deadlocks), "", *lines])
 
 
 def _kind(flags: int) -> str:
@@ -648,7 +697,7 @@ def ended_as_text(uses: SessionUses) -> str:
 def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
     """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
     held = [(use, holder) for use in uses.used for holder in use.holders]
-    rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder)) for use, holder in held]
+    rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder), _line(holder)) for use, holder in held]
     lines = [f"Session {uses.session} ({printable(uses.process)}) {verb}{':' if rows else ' nothing.'}"]
     lines += columns(rows, "  ")
     more = sum(use.n_holders for use in uses.used) - len(rows)

@@ -17,7 +17,10 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from msgspec.structs import replace
+
 from concoord_ray import errors
+from concoord_ray.client.call_sites import SourceLine, call_site, calling_line
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
@@ -46,6 +49,8 @@ from concoord_ray.runtime.introspection import text_of
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 _BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
+#: A call carries its site if, of these flags, it has only ``PARKS``.
+_DECIDES_SITE = PARKS | GIVES_BACK | int(MethodFlag.NEVER_WAITS)
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
@@ -158,8 +163,19 @@ class PendingCall:
         flags: int = 0,
         timeout_s: float | None = None,
         wait_s: float | None = None,
+        *,
+        is_blocked: bool = True,
+        line: SourceLine | None = None,
     ) -> None:
-        """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up."""
+        """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up.
+
+        A call that may wait gets its ``CallSite`` here. ``is_blocked`` is False if its owner may do other things
+        meanwhile. ``line`` is needed only if the user's line is no longer on the stack.
+        """
+        if flags & _DECIDES_SITE == PARKS and type(command) is Call:
+            task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
+            site = call_site(line or calling_line(), task, actor, is_blocked, timeout_s is not None)
+            command = replace(command, site=site)
         self.command = command
         self.readonly = readonly
         self.flags = flags
@@ -491,6 +507,9 @@ class RayTasks(Protocol):
 
     def of_caller(self) -> str:
         """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
+
+    def names_of(self, owner: str) -> tuple[str, str]:
+        """Return the names that people know an owner's Ray task and its actor by. Either may be empty."""
 
     def is_running(self, name: str) -> bool:
         """Return whether the Ray task called ``name`` is running. Any thread may call this."""

@@ -14,7 +14,6 @@ import contextlib
 import logging
 import os
 import queue
-import sys
 import threading
 import time
 import weakref
@@ -22,11 +21,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from types import FrameType
 from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Sleeper, Window
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
@@ -63,10 +62,7 @@ _warned: set[tuple[str, int]] = set()
 
 def _warn_of_loop() -> None:
     """Warn, once for each line of user code, of a call that blocks an event loop."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith("concoord_ray."):
-        frame = frame.f_back
-    line = ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)
+    line = calling_line()[:2]
     if line not in _warned:
         _warned.add(line)
         logger.warning(
@@ -264,9 +260,12 @@ class Client:
         timeout_s: float | None = None,
         flags: int = 0,
         wait_s: float | None = None,
+        is_blocked: bool = True,
+        line: SourceLine | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        call, window = PendingCall(command, readonly, flags, timeout_s, wait_s), self.windows[flags & PARKS]
+        call = PendingCall(command, readonly, flags, timeout_s, wait_s, is_blocked=is_blocked, line=line)
+        window = self.windows[flags & PARKS]
         try:
             window.enter(call)
             ended = call.awaitable()
@@ -283,7 +282,8 @@ class Client:
         self, command: Command, *, readonly: bool = False, flags: int = 0, wait_s: float | None = None
     ) -> Future[Any]:
         """Make a call without waiting. Any thread may use the future; ``future.cancel()`` cancels the call."""
-        call, window = PendingCall(command, readonly, flags, None, wait_s), self.windows[flags & PARKS]
+        call = PendingCall(command, readonly, flags, None, wait_s, is_blocked=False)
+        window = self.windows[flags & PARKS]
         future: Future[Any] = Future()
 
         def ended(call: PendingCall) -> None:

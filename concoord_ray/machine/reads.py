@@ -13,6 +13,7 @@ from concoord_ray.protocol.commands import (
     DescribeObject,
     ListObjects,
     ListUses,
+    ListWaits,
     Lookup,
     NextSlot,
     encode_message,
@@ -21,7 +22,7 @@ from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import no_such, no_such_id, refuse, value
-from concoord_ray.store.uses import uses
+from concoord_ray.store.uses import uses, wait_graph
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -82,6 +83,7 @@ _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     ListObjects: _list_objects,
     NextSlot: lambda state, _: value(state.next_slot),
     ListUses: _list_uses,
+    ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
     DescribeObject: _describe,
     Call: _refuse_call,
 }

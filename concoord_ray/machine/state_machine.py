@@ -364,7 +364,7 @@ class StateMachine:
             return self._keyed_calls.call(session, seq, command, command.key)
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id)
+        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
         return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
 
     def _run_ready(self, object_id: int | None) -> None:
@@ -392,7 +392,7 @@ class StateMachine:
     def _wake(self, waiter: Waiter) -> CallContext:
         calls = self.calls
         calls.unpark(calls.state.sessions[waiter.session], waiter.seq)
-        return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id)
+        return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner.site)
 
     def _finish(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
         """Return the answer to a call whose method has run, or None if the call is parked or answered already."""

@@ -79,6 +79,11 @@ class Expiries(Primitive):
         #: The expired grants of each scope, by number.
         self._expired: dict[Scope, dict[int, Claim]] = {}
 
+    @property
+    def is_running(self) -> bool:
+        """Whether some grant will expire."""
+        return bool(self._alarms)
+
     def start(self, owner: Owner, number: int, ttl_s: float) -> None:
         """Let a grant expire after ``ttl_s``."""
         alarm = self._alarms[number] = current().effects.alarm(self, ttl_s)

@@ -33,7 +33,7 @@ the cancellation of either call, would end the grant for both. A writer that ask
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from enum import Enum
 from typing import Any, NamedTuple, cast
@@ -59,7 +59,7 @@ from concoord_ray.protocol.commands import FIRST_EDITION, WaitLoop
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Held, Primitive, Waiter, current
+from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
@@ -423,6 +423,21 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _wait_queues(self) -> Iterable[WaitQueue]:
         """Return only the queue of acquires, since calls of ``lost`` do not wait for a grant."""
         return (self._queue,)
+
+    @override
+    def _contention(self) -> Contention | None:
+        return self._awaited_by(self._queue)
+
+    def _awaited_by(self, queue: WaitQueue) -> Contention | None:
+        """Return the contention of calls that need this lock. A holder that asks for it again may expect a signal."""
+        if not queue:
+            return None
+        has_ttl = self._expiries is not None and self._expiries.is_running
+        holder = self._holder
+        asks_again = holder is not None and any(
+            each.session == holder.session and each.owner.name == holder.name for each in queue
+        )
+        return Contention(self, ((waiter, self._depth) for waiter in queue), has_ttl, may_be_signal=asks_again)
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
@@ -833,6 +848,11 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return (self._queue,)
 
     @override
+    def _contention(self) -> Contention | None:
+        """Return that the waiters need the lock, without which nobody notifies them and no wait returns."""
+        return self._lock._awaited_by(self._queue)
+
+    @override
     def _would_hold(self, waiter: Waiter) -> bool:
         return True
 
@@ -1002,6 +1022,20 @@ class RWLock(ShippedPrimitive):
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         return (self._queue,)
+
+    @override
+    def _contention(self) -> Contention | None:
+        has_ttl = self._expiries is not None and self._expiries.is_running
+        return Contention(self, self._needs(), has_ttl) if self._queue else None
+
+    def _needs(self) -> Iterator[tuple[Waiter, int]]:
+        """Yield the calls that wait for all holders. A reader does so behind a writer that will not give up."""
+        must_wait = not self._admits(_RWMode.READ)
+        for waiter in self._queue:
+            writes = self._waiting.get(waiter.owner) is _RWMode.WRITE
+            if writes or must_wait:
+                yield waiter, len(self._holds)
+            must_wait = must_wait or (writes and not waiter.has_timeout)
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
@@ -1184,3 +1218,9 @@ class Election(Shipped):
     def candidates(self) -> tuple[Waiting, ...]:
         """Return the candidates that wait to become the leader, in order of arrival."""
         return self._lock.inspect().waiting
+
+    @method
+    @readonly
+    def inspect(self) -> Inspection:
+        """Return the leader as the holder, and the candidates as the waiting calls."""
+        return self._lock.inspect()

@@ -37,7 +37,7 @@ from concoord_ray.objects.expiries import TTL_OVER, Claim, Expiries, extend_call
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Held, Waiter, current
+from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
@@ -380,6 +380,19 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         return (self._queue,)
+
+    @override
+    def _contention(self) -> Contention | None:
+        has_ttl = self._holdings.expiries is not None and self._holdings.expiries.is_running
+        return Contention(self, self._needs(), has_ttl, may_be_signal=not self._holders_only) if self._queue else None
+
+    def _needs(self) -> Iterator[tuple[Waiter, int]]:
+        """Yield the permits that each call lacks. It also waits for larger calls before it that will not give up."""
+        most_before = 0
+        for waiter in self._queue:
+            yield waiter, max(most_before, waiter.note.n) - self._value
+            if not waiter.has_timeout:
+                most_before = max(most_before, waiter.note.n)
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:

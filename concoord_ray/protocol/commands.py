@@ -19,6 +19,7 @@ from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.owners import CallSite
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -354,7 +355,7 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fingerprint: bytes
 
 
-@stored("Call")
+@stored("Call", version=2)
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -367,6 +368,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     args: bytes
     values: tuple[bytes, ...] = ()
     key: CallKey | None = None
+    #: Set if the call may wait.
+    site: CallSite | None = None
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):
@@ -456,6 +459,10 @@ class ListUses(_Command, frozen=True, array_like=True, tag=14):
 
     limit: int
     session: int = 0
+
+
+class ListWaits(_Command, frozen=True, array_like=True, tag=61):
+    """Read: return an encoded ``reports.WaitGraph``, in which the caller can look for deadlocks."""
 
 
 class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
@@ -566,6 +573,7 @@ Command = Union[
     Resize,
     Construct,
     ListUses,
+    ListWaits,
     DescribeObject,
     EndSession,
     Keep,

@@ -25,7 +25,21 @@ class Scope(NamedTuple):
     task: str
 
 
-@stored("Owner")
+@stored("CallSite")
+class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where and how a call that may wait was made. It is only reported: ``reports`` explains the fields."""
+
+    file: str = ""
+    line: int = 0
+    function: str = ""
+    task: str = ""
+    actor: str = ""
+    in_block: bool = False
+    is_blocked: bool = False
+    has_timeout: bool = False
+
+
+@stored("Owner", version=2)
 class Owner(msgspec.Struct, frozen=True, gc=False):
     """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart."""
 
@@ -33,6 +47,8 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
     name: str
     #: The name that the caller has chosen for ``inspect()``. Comparisons of owners ignore it.
     label: str | None = None
+    #: The site of the call that waits or has acquired. Comparisons ignore it too.
+    site: CallSite | None = None
 
     def __eq__(self, other: object) -> bool:
         return type(other) is Owner and self.session == other.session and self.name == other.name

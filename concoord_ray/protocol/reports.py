@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -12,13 +13,28 @@ from concoord_ray.protocol.tags import stored
 #: An object's size in a snapshot is measured only up to this.
 MOST_BYTES = 1 << 20
 
+_Report = TypeVar("_Report", bound=type)
 
-@stored("Holder")
+
+def _with_defaults_for_old_pickles(report: _Report) -> _Report:
+    """Let a dataclass with slots load a pickle that lacks its last fields. A user's object may have stored one."""
+
+    def set_state(self: Any, state: list[Any]) -> None:
+        self.__init__(*state)
+
+    report.__setstate__ = set_state  # type: ignore[attr-defined]
+    return report
+
+
+@stored("Holder", version=2)
+@_with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class Holder:
     """A holder of a lock or a permit.
 
     ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
+    ``task``, ``actor``, ``file`` and ``function`` are empty if there is none, or if the method that acquired is not
+    marked as one that may wait.
     """
 
     process: str
@@ -32,12 +48,23 @@ class Holder:
     depth: int = 1
     #: The name that it gave when it acquired, None if none.
     name: str | None = None
+    #: The name of its Ray task, which is that of the task's function unless ``options(name=...)`` gave another.
+    task: str = ""
+    #: The name of its Ray actor, or the actor's class if it has no name.
+    actor: str = ""
+    #: The line of the caller's code that acquired, and the function that has this line.
+    file: str = ""
+    line: int = 0
+    function: str = ""
+    #: Whether that line entered a ``with`` block.
+    in_block: bool = False
 
 
-@stored("Waiting")
+@stored("Waiting", version=2)
+@_with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """One waiting call, and for how many seconds it has waited."""
+    """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same."""
 
     process: str
     session: int
@@ -47,6 +74,15 @@ class Waiting:
     name: str | None = None
     #: The method called.
     method: str = ""
+    task: str = ""
+    actor: str = ""
+    file: str = ""
+    line: int = 0
+    function: str = ""
+    #: Whether the caller does nothing else until the call ends. False if it only started the call, as by ``.remote()``.
+    is_blocked: bool = False
+    #: Whether the call has a timeout, as an argument of the method or in ``options``.
+    has_timeout: bool = False
 
 
 @stored("Inspection")
@@ -83,6 +119,41 @@ class ObjectUse:
 
 
 @dataclass(frozen=True, slots=True)
+class Deadlock:
+    """Owners that wait for each other in a cycle."""
+
+    #: The objects in the cycle. Each lists and counts only the holders and waiters that are part of the cycle.
+    objects: tuple[ObjectUse, ...]
+    #: Why the cycle may end by itself, such as a timeout. If this is empty, the deadlock is certain: it lasts until one
+    #: of the owners is interrupted or ended, or somebody else releases its lock.
+    doubt: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Contended:
+    """A lock or semaphore of an object, with the holders that are waiting too, and the waiters that are holders too."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    holders: tuple[Holder, ...]
+    #: At most one call of each owner, and how much of the ``depth`` of ``holders`` must be released before its turn.
+    needs: tuple[tuple[Waiting, int], ...]
+    #: As in ``runtime.context.Contention``.
+    has_ttl: bool = False
+    may_be_signal: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class WaitGraph:
+    """The holds and waits that may be part of a deadlock, at one moment."""
+
+    contended: tuple[Contended, ...] = ()
+    #: False if there were too many. A primitive is left out as a whole, which can hide a deadlock but not feign one.
+    is_complete: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class Uses:
     """Holders and waiters in an ensemble at one moment."""
 
@@ -94,6 +165,10 @@ class Uses:
     n_used: int
     #: The first of those objects, most waiting calls first.
     used: tuple[ObjectUse, ...]
+    #: The deadlocks among all objects, also those that ``used`` leaves out. The certain ones come first.
+    deadlocks: tuple[Deadlock, ...] = ()
+    #: True if thousands of holders were waiting, so that not all were searched for deadlocks.
+    may_miss_deadlocks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +210,8 @@ class ObjectReport:
     fault: str = ""
     #: None if none of its timers has raised.
     timer_failure: TimerFailure | None = None
+    #: The deadlocks that the object is part of.
+    deadlocks: tuple[Deadlock, ...] = ()
 
     @property
     def version(self) -> int:
@@ -145,6 +222,7 @@ class ObjectReport:
 #: Reports are sent as MessagePack: pickling them takes ten times as long.
 decode_uses = msgspec.msgpack.Decoder(Uses).decode
 decode_session_uses = msgspec.msgpack.Decoder(SessionUses).decode
+decode_wait_graph = msgspec.msgpack.Decoder(WaitGraph).decode
 decode_report = msgspec.msgpack.Decoder(ObjectReport).decode
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from typing_extensions import override
 
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.owners import Owner, Scope
+from concoord_ray.protocol.owners import CallSite, Owner, Scope
 from concoord_ray.protocol.tags import stored
 
 
@@ -28,14 +28,28 @@ class CallContext:
     ``seq`` is 0 if no client sent the command, as when a timer fires or a session expires.
     """
 
-    __slots__ = ("_caller", "_owner", "argument_bytes", "effects", "may_wait", "method", "object_id", "seq", "session")
+    __slots__ = (
+        "_caller",
+        "_owner",
+        "_site",
+        "argument_bytes",
+        "effects",
+        "may_wait",
+        "method",
+        "object_id",
+        "seq",
+        "session",
+    )
 
-    def __init__(self, effects: Effects, session: int, seq: int, caller: str, object_id: int) -> None:
+    def __init__(
+        self, effects: Effects, session: int, seq: int, caller: str, object_id: int, site: CallSite | None = None
+    ) -> None:
         """Create the context. ``caller`` identifies the calling thread or task, and becomes ``Owner.name``."""
         self.effects = effects
         self.session = session
         self.seq = seq
         self._caller = caller
+        self._site = site
         self._owner: Owner | None = None
         self.object_id = object_id
         self.method = ""
@@ -49,7 +63,7 @@ class CallContext:
     def owner(self) -> Owner:
         """The caller of the method."""
         if self._owner is None:  # Most calls never need their owner.
-            self._owner = Owner(self.session, self._caller)
+            self._owner = Owner(self.session, self._caller, None, self._site)
         return self._owner
 
     def name_caller(self, name: str | None) -> None:
@@ -58,7 +72,7 @@ class CallContext:
             return
         if not isinstance(name, str):
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
-        self._owner = Owner(self.session, self._caller, name)
+        self._owner = Owner(self.session, self._caller, name, self._site)
 
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
@@ -148,6 +162,19 @@ class Held(NamedTuple):
     depth: int = 1
 
 
+class Contention(NamedTuple):
+    """The calls that wait in a primitive until holders release. It serves the search for deadlocks."""
+
+    #: The primitive whose holders they wait for.
+    granter: Primitive
+    #: Each call, and how much of the holders' ``Held.depth`` must be released before it can be granted.
+    needs: Iterable[tuple[Waiter, int]]
+    #: Whether some grant has a ``ttl``.
+    has_ttl: bool
+    #: Whether the primitive may be used as a signal, which one caller acquires and another releases.
+    may_be_signal: bool = False
+
+
 _P = TypeVar("_P", bound="Primitive")
 
 
@@ -193,6 +220,10 @@ class Primitive:
     def _wait_queues(self) -> Iterable[Waiters]:
         """Return the queues of waiting calls."""
         return ()
+
+    def _contention(self) -> Contention | None:
+        """Return what the waiting calls need from holders. None if no call waits, or if they wait for anybody."""
+        return None
 
     def _timed_out(self, waiter: Waiter) -> Any:
         """Handle the timeout of a waiter, which has already been removed from its queue.
@@ -273,6 +304,12 @@ class Waiter:
         self.note = note
         self.parked_at_ns = parked_at_ns
         self.deadline_ns = deadline_ns
+
+    @property
+    def has_timeout(self) -> bool:
+        """Whether the ensemble or the caller's process will end the wait at some time."""
+        site = self.owner.site
+        return self.deadline_ns is not None or (site is not None and site.has_timeout)
 
 
 class Waiters(Protocol):

@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain
 
+from concoord_ray.protocol.owners import CallSite
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.runtime.context import Held, Primitive, Waiter, current
+
+_UNKNOWN = CallSite()
 
 
 def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspection:
@@ -26,14 +29,19 @@ def holder_report(held: Held) -> Holder:
     """Return the report on one holder."""
     owner, effects = held.owner, current().effects
     for_s = (effects.time_ns - held.since_ns) / 1e9
-    return Holder(
-        effects.describe(owner.session), owner.session, owner.name, for_s, held.token, held.depth, owner.label
-    )
+    process, site = effects.describe(owner.session), owner.site or _UNKNOWN
+    grant = held.token, held.depth, owner.label
+    return Holder(process, owner.session, owner.name, for_s, *grant, *_where(site), site.in_block)
 
 
 def waiter_report(waiter: Waiter) -> Waiting:
     """Return the report on one waiting call."""
     owner, effects = waiter.owner, current().effects
     for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
-    process = effects.describe(waiter.session)
-    return Waiting(process, waiter.session, owner.name, for_s, owner.label, waiter.method)
+    process, site = effects.describe(waiter.session), owner.site or _UNKNOWN
+    how = site.is_blocked, waiter.has_timeout
+    return Waiting(process, waiter.session, owner.name, for_s, owner.label, waiter.method, *_where(site), *how)
+
+
+def _where(site: CallSite) -> tuple[str, str, str, int, str]:
+    return site.task, site.actor, site.file, site.line, site.function

@@ -7,14 +7,14 @@ This takes the leader about a millisecond when ten thousand calls wait. It count
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import islice
 from reprlib import Repr
 from typing import Any
 
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.protocol.reports import ObjectUse
-from concoord_ray.runtime.context import Held, Primitive, Waiter
+from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
+from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
 from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -62,6 +62,59 @@ def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
     return _use_of(info.object_id, info, primitives, limit)
 
 
+def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None]) -> WaitGraph:
+    """Return the holds and waits of the owners that both wait and are waited for. Only those can be in a deadlock."""
+    waiting = {session.id: session for session in sessions if session.parked}
+    contentions = [each for primitive in _in_use(waiting.values()) if (each := primitive._contention()) is not None]
+    holders = {_key(held) for each in contentions for held in each.granter._held()[1]}
+    holding_sessions = waiting.keys() & {session for session, _ in holders}
+    suspects = holders.intersection(_key(each) for one in holding_sessions for each in waiting[one].parked.values())
+    room, is_complete, found = MOST_ROWS, True, []
+    for contention in contentions if suspects else ():
+        held, needs = _among(contention, suspects)
+        if needs and len(held) + len(needs) > room:
+            is_complete = False
+        elif needs:
+            room -= len(held) + len(needs)
+            object_id = contention.granter.object_id
+            reports = tuple(map(holder_report, held)), tuple((waiter_report(each), amount) for each, amount in needs)
+            doubts = contention.has_ttl, contention.may_be_signal
+            found.append(Contended(object_id, *_names(find(object_id)), *reports, *doubts))
+    return WaitGraph(tuple(found), is_complete)
+
+
+def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[list[Held], list[tuple[Waiter, int]]]:
+    """Return the grants of these owners, and their calls that would still wait if all other holders had released.
+
+    Of several calls of one owner, this keeps the one that blocks it, or else the first.
+    """
+    held, of_others = [], 0
+    for each in contention.granter._held()[1]:
+        if _key(each) in owners:
+            held.append(each)
+        else:
+            of_others += each.depth
+    total = sum(each.depth for each in held)
+    needs: dict[tuple[int, str], tuple[Waiter, int]] = {}
+    for waiter, amount in contention.needs if held else ():
+        owner, site = _key(waiter), waiter.owner.site
+        is_blocked = site is not None and site.is_blocked
+        # A call that needs more than is held waits for new permits, and not for a holder.
+        if owner in owners and 0 < amount - of_others <= total and (is_blocked or owner not in needs):
+            needs[owner] = waiter, amount - of_others
+    return held, list(needs.values())
+
+
+def _key(who: Held | Waiter) -> tuple[int, str]:
+    """Return what identifies an owner. A tuple is hashed several times faster than an ``Owner``."""
+    return who.owner.session, who.owner.name
+
+
+def _names(info: ObjectInfo | None) -> tuple[str | None, str]:
+    """Return an object's name and that of its class; ``info`` is None if the object is deleted."""
+    return (None, "") if info is None else (info.name, info.class_name)
+
+
 def shown(instance: Any) -> str:
     """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
     try:
@@ -101,9 +154,8 @@ def _use_of(
             n_waiting += len(waiting)
             waiters += islice(waiting, limit)
     holders.sort(key=lambda each: each.since_ns)
-    name, class_name = (None, "") if info is None else (info.name, info.class_name)
     first = tuple(map(holder_report, holders[:limit])), tuple(map(waiter_report, waiters[:limit]))
-    return ObjectUse(object_id, name, class_name, n_holders, n_waiting, *first)
+    return ObjectUse(object_id, *_names(info), n_holders, n_waiting, *first)
 
 
 def _in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:

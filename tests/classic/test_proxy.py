@@ -111,6 +111,21 @@ def test_a_waiting_acquire_ends_when_another_call_releases() -> None:
         assert waiting.result(PATIENCE_S) is True
 
 
+def test_the_calls_of_a_proxy_report_their_lines() -> None:
+    with serving(objects.Lock) as served:
+        lock = Proxy(served.where)
+        with lock:
+            lock._concoord_submit("acquire", (), {})
+            seen = lock._concoord_call("inspect", (), {})
+        (holder,), (waiting,) = seen.holders, seen.waiting
+        assert (holder.file, waiting.file, waiting.line, waiting.is_blocked) == (
+            __file__,
+            __file__,
+            holder.line + 1,
+            False,
+        )
+
+
 def test_a_proxy_can_submit_many_calls_at_once() -> None:
     with serving(objects.Counter) as served:
         counter = Proxy(served.where)

@@ -29,7 +29,16 @@ from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
 from concoord_ray.protocol.commands import About, MethodFlag, ObjectInfo, Quarantine
-from concoord_ray.protocol.reports import Holder, ObjectReport, ObjectUse, SessionUses, TimerFailure, Uses, Waiting
+from concoord_ray.protocol.reports import (
+    Deadlock,
+    Holder,
+    ObjectReport,
+    ObjectUse,
+    SessionUses,
+    TimerFailure,
+    Uses,
+    Waiting,
+)
 
 
 def member(role: str, index: int, **fields: Any) -> MemberStatus:
@@ -152,8 +161,13 @@ def test_json_has_every_field_by_its_name() -> None:
 # ``concoord ps``, ``inspect`` and ``kill-session``.
 
 
-HOLDER = Holder("pid 4711 on node-3", 4, "1", 200.0, token=17, name="nightly build")
-WAITING = Waiting("pid 4712 on node-3", 9, "2/7", 3.0, method="get")
+HOLDER = Holder("pid 4711 on node-3", 4, "1", 200.0, token=17, name="nightly build", task="build")
+HOLDER = replace(HOLDER, file="/srv/jobs.py", line=12, function="save")
+WAITING = Waiting("feed.py, pid 4712 on node-3", 9, "2/7", 3.0, method="get")
+HELD = (
+    "  nightly build (task build)  held 3 min 20 s  token 17  jobs.py:12 in save  "
+    "session 4: pid 4711 on node-3, thread 1"
+)
 
 
 def use(**fields: Any) -> ObjectUse:
@@ -166,12 +180,29 @@ def test_each_object_has_a_block_with_its_holders_and_waiters() -> None:
         "Objects in use: 3 of 120. Waiting calls: 10,000.",
         "",
         "ledger (Lock): held, 10,000 waiting",
-        "  nightly build (pid 4711 on node-3)  held 3 min 20 s  token 17  session 4  thread 1",
-        "  pid 4712 on node-3                  waits 3.0 s      in get()  session 9  thread 2, task 7",
+        HELD,
+        (
+            "  feed.py                     waits 3.0 s      in get()                      session 9: pid 4712 on node-3, "
+            "thread 2, task 7"
+        ),
         "  ... and 9,999 more wait",
         "",
         "... and 2 more in use",
     ]
+
+
+def test_deadlocks_come_first_and_only_a_certain_one_is_called_so() -> None:
+    cycle = (use(n_waiting=1, waiting=(replace(WAITING, actor="ann"),)),)
+    deadlocks = Deadlock(cycle), Deadlock(cycle, "one of the calls has a timeout")
+    lines = [" ".join(line.split()) for line in uses_as_text(Uses(1, 2, 1, 1, cycle, deadlocks)).splitlines()]
+    assert lines[2].startswith("DEADLOCK: ")
+    assert lines[3:7] == [
+        "actor ann waits for ledger (Lock) session 9: pid 4712 on node-3, thread 2, task 7",
+        "nightly build (task build) holds it jobs.py:12 in save session 4: pid 4711 on node-3, thread 1",
+        "",
+        "Possible deadlock, but one of the calls has a timeout.",
+    ]
+    assert "DEADLOCK" in report_as_text(replace(report(), deadlocks=deadlocks))
 
 
 def test_a_ray_task_is_shown_by_the_beginning_of_its_id() -> None:
@@ -223,7 +254,7 @@ def report(**about: Any) -> ObjectReport:
 def test_a_report_as_text_has_the_holders_and_the_class() -> None:
     assert report_as_text(report(place="/srv/books.py:12")).splitlines() == [
         "ledger (Lock): held",
-        "  nightly build (pid 4711 on node-3)  held 3 min 20 s  token 17  session 4  thread 1",
+        HELD,
         "",
         "class    books.Ledger",
         "source   /srv/books.py:12",
@@ -253,7 +284,7 @@ def test_a_killed_session_is_shown_with_what_it_held() -> None:
     ended = SessionUses(4, "pid 4711 on node-3", 2, 1, (use(n_waiting=2, waiting=()),))
     assert operate.ended_as_text(ended).splitlines() == [
         "Session 4 (pid 4711 on node-3) is ended. It held:",
-        "  ledger (Lock)  for 3 min 20 s  token 17",
+        "  ledger (Lock)  for 3 min 20 s  token 17  jobs.py:12 in save",
         "Waiting calls that ended with SessionExpired: 2.",
     ]
     idle = SessionUses(4, "pid 4711 on node-3", 0, 0, ())

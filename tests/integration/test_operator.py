@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -116,6 +117,43 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     lock.release()
     tested_elsewhere = {"archive"}
     assert set(found) | tested_elsewhere == {command for command in SUBCOMMANDS if "--json" in help_of(command, capsys)}
+
+
+class Crosser:
+    def cross(self, first: Any, second: Any, both_hold: Any) -> None:
+        with first:
+            both_hold.wait()
+            second.acquire()
+
+
+def queue_up(lock: Any) -> None:
+    with lock:
+        pass
+
+
+def test_ps_names_the_actors_of_a_deadlock_and_the_task_behind_it(cluster: str) -> None:
+    left, right = (concoord.Lock.options(name=name).remote() for name in ("left", "right"))
+    both_hold = concoord.Barrier.remote(2)
+    in_ray: Any = ray.remote(num_cpus=0)(Crosser)
+    actors = in_ray.options(name="ann").remote(), in_ray.remote()
+    try:
+        actors[0].cross.remote(left, right, both_hold)
+        actors[1].cross.remote(right, left, both_hold)
+        until(lambda: concoord.inspect("left").deadlocks)
+        behind = ray.remote(num_cpus=0)(queue_up).remote(left)
+        until(lambda: concoord.inspect("left").use.n_waiting == 2)
+        seen = left.inspect()
+        assert [(each.actor, each.task, each.function, each.file) for each in (*seen.holders, *seen.waiting)] == [
+            ("ann", "", "cross", __file__),
+            ("Crosser", "", "cross", __file__),
+            ("", "queue_up", "queue_up", __file__),
+        ]
+        assert re.search(r"DEADLOCK.*actor ann +waits for right", run(cluster, "ps").stdout, re.DOTALL)
+    finally:
+        for actor in actors:
+            ray.kill(actor)
+    ray.get(behind, timeout=TIMEOUT_S)
+    assert not concoord.inspect("left").deadlocks
 
 
 def help_of(command: str, capsys: pytest.CaptureFixture[str]) -> str:
