@@ -30,8 +30,9 @@ def holder_report(held: Held) -> Holder:
     owner, effects = held.owner, current().effects
     for_s = (effects.time_ns - held.since_ns) / 1e9
     process, site = effects.describe(owner.session), owner.site or _UNKNOWN
-    grant = held.token, held.depth, owner.label
-    return Holder(process, owner.session, owner.name, for_s, *grant, *_where(site), site.in_block)
+    return Holder(
+        process, owner.session, owner.name, for_s, held.token, held.depth, owner.label, *_where(site), site.in_block
+    )
 
 
 def waiter_report(waiter: Waiter) -> Waiting:

@@ -77,7 +77,7 @@ def test_two_callers_that_wait_for_each_other_are_a_deadlock(cls: type, method: 
     for who, name in (("behind", "c"), ("behind", "a"), ("last", "c")):
         scene.call(who, name, method)
     (deadlock,) = scene.deadlocks()
-    parts = {use.name: [who.actor for who in (*use.holders, *use.waiting)] for use in deadlock.objects}
+    parts = {use.name: [use.holders[0].actor, *(who.actor for who in use.waiting)] for use in deadlock.objects}
     assert (parts, deadlock.doubt) == ({"a": ["ann", "bob"], "b": ["bob", "ann"]}, "")
     scene.log.machines[1].restore(scene.log.machines[1].snapshot())
     assert scene.deadlocks() == (deadlock,)

@@ -182,8 +182,8 @@ def test_each_object_has_a_block_with_its_holders_and_waiters() -> None:
         "ledger (Lock): held, 10,000 waiting",
         HELD,
         (
-            "  feed.py                     waits 3.0 s      in get()                      session 9: pid 4712 on node-3, "
-            "thread 2, task 7"
+            "  feed.py                     waits 3.0 s      in get()                      session 9: "
+            "pid 4712 on node-3, thread 2, task 7"
         ),
         "  ... and 9,999 more wait",
         "",

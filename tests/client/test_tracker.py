@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.tracker import IDLE_TICKS, CallTracker
@@ -89,9 +90,10 @@ class Process:
         return taken
 
     def commands(self) -> list[tuple[int, Command]]:
-        """Return the commands that it has sent to the leader, with their numbers."""
+        """Return the commands that it has sent to the leader, with their numbers and without their sites."""
         entries = [message.entry for to, message in self.taken() if to == LEADER and isinstance(message, Request)]
-        return [(entry.seq, decode_command(entry.command)) for entry in entries]
+        commands = [(entry.seq, decode_command(entry.command)) for entry in entries]
+        return [(seq, replace(each, site=None) if type(each) is Call else each) for seq, each in commands]
 
     def acks(self) -> tuple[tuple[int, int], ...]:
         """Return the acknowledgements that it would send next."""

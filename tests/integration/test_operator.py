@@ -142,7 +142,7 @@ def test_ps_names_the_actors_of_a_deadlock_and_the_task_behind_it(cluster: str) 
         until(lambda: concoord.inspect("left").deadlocks)
         behind = ray.remote(num_cpus=0)(queue_up).remote(left)
         until(lambda: concoord.inspect("left").use.n_waiting == 2)
-        seen = left.inspect()
+        seen: Any = left.inspect()
         assert [(each.actor, each.task, each.function, each.file) for each in (*seen.holders, *seen.waiting)] == [
             ("ann", "", "cross", __file__),
             ("Crosser", "", "cross", __file__),
