@@ -190,7 +190,6 @@ class Method(Generic[P, R]):
             timeout_s=self._timeout_s,
             flags=self._flags,
             wait_s=wait_s,
-            is_blocked=line is not None and owner == current_owner(),  # Else another task awaits the call.
             line=line,
         )
         return result

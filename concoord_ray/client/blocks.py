@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from typing_extensions import override
 
+from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
 from concoord_ray.client.watch import WatchMethod
@@ -442,7 +443,7 @@ class WaitFor:
 
     def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
         """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
-        return self._loop(*self._condition.concoord_caller(), predicate, _TimeLeft(timeout))
+        return self._loop(*self._condition.concoord_caller(), predicate, _TimeLeft(timeout), calling_line())
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
@@ -451,14 +452,16 @@ class WaitFor:
             "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
         )
 
-    async def _loop(self, client: Client, make: MakeCall, predicate: Callable[[], Any], deadline: _TimeLeft) -> Any:
+    async def _loop(
+        self, client: Client, make: MakeCall, predicate: Callable[[], Any], deadline: _TimeLeft, line: SourceLine
+    ) -> Any:
         result = await _value(predicate)
         while not result:
             left_s = deadline.left_s()
             if left_s is not None and left_s <= 0:
                 break
             wait = make("wait", (), {"timeout": left_s})
-            if await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s)) is False:
+            if await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s), line=line) is False:
                 return await _value(predicate)
             result = await _value(predicate)
         return result

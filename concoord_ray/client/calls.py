@@ -49,8 +49,6 @@ from concoord_ray.runtime.introspection import text_of
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 _BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
-#: A call carries its site if, of these flags, it has only ``PARKS``.
-_DECIDES_SITE = PARKS | GIVES_BACK | int(MethodFlag.NEVER_WAITS)
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
@@ -169,11 +167,13 @@ class PendingCall:
     ) -> None:
         """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up.
 
-        A call that may wait gets its ``CallSite`` here. ``is_blocked`` is False if its owner may do other things
-        meanwhile. ``line`` is needed only if the user's line is no longer on the stack.
+        A call that may wait gets its ``CallSite`` here. ``is_blocked`` is False if this thread or task may do other
+        things meanwhile. ``line`` is needed only if the user's line is no longer on the stack.
         """
-        if flags & _DECIDES_SITE == PARKS and type(command) is Call:
+        if flags & PARKS and type(command) is Call:
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
+            # The owner is free to go on if another task waits for it, as in ``asyncio.gather``.
+            is_blocked = is_blocked and command.owner.partition(IN_TASK)[0] == current_owner(with_ray_task=False)
             site = call_site(line or calling_line(), task, actor, is_blocked, timeout_s is not None)
             command = replace(command, site=site)
         self.command = command
@@ -547,7 +547,7 @@ def _name_of(task: asyncio.Task[object], thread: str) -> str:
     return named[1]
 
 
-def current_owner() -> str:
+def current_owner(with_ray_task: bool = True) -> str:
     """Return the name of the calling thread or task, unique within the process.
 
     A ``threading.RLock`` is held by a thread; a replicated lock is held by an owner. An owner consists of this name and
@@ -561,5 +561,5 @@ def current_owner() -> str:
     loop = asyncio._get_running_loop()
     if loop is not None and (task := asyncio.current_task(loop)) is not None:
         name = _name_of(task, name)
-    ray_task = "" if ray_tasks is None else ray_tasks.of_caller()
+    ray_task = ray_tasks.of_caller() if ray_tasks is not None and with_ray_task else ""
     return f"{name}{IN_TASK}{ray_task}" if ray_task else name

@@ -260,11 +260,10 @@ class Client:
         timeout_s: float | None = None,
         flags: int = 0,
         wait_s: float | None = None,
-        is_blocked: bool = True,
         line: SourceLine | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        call = PendingCall(command, readonly, flags, timeout_s, wait_s, is_blocked=is_blocked, line=line)
+        call = PendingCall(command, readonly, flags, timeout_s, wait_s, line=line)
         window = self.windows[flags & PARKS]
         try:
             window.enter(call)

@@ -96,7 +96,7 @@ def test_a_call_reports_its_line_also_after_a_restart(here: LocalEnsemble) -> No
 
 
 def test_an_awaited_call_blocks_its_owner_only_if_no_other_task_runs_it() -> None:
-    event = concoord.Event.remote()
+    event, condition = concoord.Event.remote(), concoord.Condition.remote()
 
     async def directly() -> None:
         await event.wait.aio()
@@ -115,6 +115,11 @@ def test_an_awaited_call_blocks_its_owner_only_if_no_other_task_runs_it() -> Non
         assert (place(seen), seen.is_blocked, seen.has_timeout) == (started_at, False, True)
         seen = await look(asyncio.create_task(directly()))
         assert (seen.function, seen.is_blocked, seen.has_timeout) == ("directly", True, False)
+        await condition.acquire.aio()
+        task = asyncio.create_task(condition.wait_for.aio(bool))
+        started_at = line_above()
+        seen = await look(task)
+        assert (place(seen), seen.is_blocked) == (started_at, False)
 
     asyncio.run(both())
 
