@@ -24,7 +24,7 @@ from concoord_ray.client.call_sites import SourceLine, call_site, calling_line
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
-from concoord_ray.pickling.exceptions import decode_exception, error_text
+from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
 from concoord_ray.pickling.values import decode, encode_arguments, mentions_objects
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -363,7 +363,7 @@ def _decoded(result: Result, token: object) -> Any:
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
         return value_of(result.payload, handles)
-    return error_of(result.outcome, result.payload, handles)
+    return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))
 
 
 class Window:

@@ -28,7 +28,7 @@ from concoord_ray.errors import (
     ResultTooLarge,
 )
 from concoord_ray.machine.state import ReplicatedState, StoredState
-from concoord_ray.pickling.exceptions import error_text
+from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
@@ -169,7 +169,7 @@ class Calls(Host):
     def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
         """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
         if answer.outcome is Outcome.RAISED:
-            error = error_text(answer.payload).rstrip().rpartition("\n")[2][:_ERROR_CHARACTERS]
+            error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
             cause = f"returned when it was called, and raises when it is replayed: {error}"
             slot, entry = self.state.next_slot, self.marker.entry
             self.applied.raised.append(Verdict((object_id,), method, cause, slot, entry, kind, is_missing_code=True))

@@ -1,8 +1,18 @@
-"""Send a method's exception to its caller, with its type, its attributes and the text of its traceback."""
+"""Send a method's exception to its caller, with its type, its attributes and the text of its traceback.
+
+An exception travels as its *parts*: its class, its ``args`` and its attributes. The caller puts them together without
+calling ``__init__``, whose parameters often differ from the ``args``. If the class says itself how it is pickled, as
+classes that are written in Rust or C must, that pickle is sent too, and the caller prefers it. Only the caller can tell
+whether it works.
+"""
 
 from __future__ import annotations
 
+import builtins
 import contextlib
+import copyreg
+import re
+import sys
 from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any
@@ -10,7 +20,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.tracebacks import format_traceback
-from concoord_ray.pickling.values import builtin_base, decode, encode, rebuild_error
+from concoord_ray.pickling.values import decode, encode, rebuild_error
 from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 
@@ -19,10 +29,28 @@ _ARGS: Any = vars(BaseException)["args"]
 _DICT: Any = vars(BaseException)["__dict__"]
 _CAUSE: Any = vars(BaseException)["__cause__"]
 _QUALNAME: Any = vars(type)["__qualname__"]
+_MRO: Any = vars(type)["__mro__"]
 #: Attributes that are not sent. ``obj`` is the whole object on which an AttributeError was raised.
 #: ``__suppress_context__`` is set by the caller anyway, and may differ between replicas because Python reuses its
 #: MemoryError instances.
 _NOT_SENT = frozenset({"obj", "__suppress_context__"})
+#: Python 3.10 has no exception groups.
+_GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
+#: A class that defines one of these methods says itself how it is pickled.
+_PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
+#: The lines of one frame in the text of a traceback.
+_FRAME = re.compile(r"^  File .*\n(?:    .*\n)*", re.MULTILINE)
+
+
+class _SentException(msgspec.Struct, array_like=True):
+    """An exception in a reply. Snapshots keep replies, and those of release 0.1.0 have only the first two fields."""
+
+    parts: bytes
+    traceback: str
+    #: The exception as its class pickles it, with its notes. It is empty if the class does not say how, or fails.
+    own_pickle: bytes = b""
+    #: The members of an exception group. Each is encoded by itself, so that a bad one does not spoil the others.
+    members: tuple[_SentException, ...] = ()
 
 
 class RemoteTraceback(Exception):
@@ -39,44 +67,94 @@ class RemoteTraceback(Exception):
 def encode_exception(error: BaseException) -> bytes:
     """Encode an exception with the text of its traceback, leaving out what cannot be pickled.
 
-    User code in the exception's class must not stop the log from being applied. So its ``__init__`` is not called, and
-    its ``args`` and ``__dict__`` are read directly, even if the class overrides them. There are three attempts: the
-    whole exception; the exception with a ``repr`` for each value that cannot be pickled; and a RuntimeError with the
-    exception's text. Memory addresses are removed from the texts, so that every replica gives the same answer.
+    User code in the exception's class must not stop the log from being applied. So its ``args`` and ``__dict__`` are
+    read directly, even if the class overrides them. There are three attempts at the parts: all as they are; a ``repr``
+    for each value that cannot be pickled; and those of a RuntimeError with the exception's text. Memory addresses are
+    removed from the texts, so that every replica gives the same answer.
     """
-    text = _traceback_of(error)
-    for attempt in (_whole, _with_reprs, _text_only):
-        try:
-            return _pack(encode(attempt(error)), text)
-        except BaseException as another:  # User code may raise anything. The next attempt runs less user code.
-            if is_out_of_memory(another):
-                raise
-    raise AssertionError("a string can be pickled")
+    return msgspec.msgpack.encode(_encoded(error))
 
 
 def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseException:
     """Decode an exception as an instance of the caller's own class, with its message and attributes.
 
-    The class's ``__init__`` is not called. If the class is missing or does not work in this process, the result is a
-    RuntimeError with the exception's text.
+    If the class is missing or does not work in this process, the result is a RuntimeError with the exception's text.
     """
-    encoded, text = msgspec.msgpack.decode(data, type=tuple[bytes, str])
-    try:
-        error = _rebuilt(*decode(encoded, resolve))
-    except (Exception, SystemExit, GeneratorExit) as another:
-        last = text.rstrip().rpartition("\n")[2]
-        error = RuntimeError(f"{last} (its class does not work here: {type(another).__name__}: {text_of(another)})")
-    _CAUSE.__set__(error, RemoteTraceback(text))
-    return error
+    return _decoded(msgspec.msgpack.decode(data, type=_SentException), resolve)
 
 
 def error_text(data: bytes) -> str:
     """Return the traceback text of an encoded exception, for readers that do not have its class."""
-    return msgspec.msgpack.decode(data, type=tuple[bytes, str])[1]
+    return msgspec.msgpack.decode(data, type=_SentException).traceback
+
+
+def error_summary(data: bytes) -> str:
+    """Return the type and the message of an encoded exception, in one line."""
+    return " ".join(_FRAME.split(error_text(data))[-1].split())
+
+
+def _encoded(error: BaseException) -> _SentException:
+    text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
+    own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))), when=_pickles_itself(error))
+    members = _attempt(lambda: tuple(map(_encoded, _GROUP.exceptions.__get__(error))), when=_is_group(error))
+    parts = _attempt(lambda: encode(_whole(error))) or _attempt(lambda: encode(_with_reprs(error)))
+    return _SentException(parts or encode(_text_only(error)), text, own_pickle or b"", members or ())
+
+
+def _attempt(step: Callable[[], Any], *, when: bool = True) -> Any:
+    """Return the result of a step that runs user code, or None if it raises or is not taken."""
+    try:
+        return step() if when else None
+    except BaseException as error:  # User code may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return None
+
+
+def _decoded(encoded: _SentException, resolve: Callable[[str, Any], Any]) -> BaseException:
+    members = [_decoded(member, resolve) for member in encoded.members]
+    error: BaseException | None = None
+    if encoded.own_pickle:
+        with contextlib.suppress(Exception, SystemExit, GeneratorExit):  # The parts may still work.
+            error = _unpickled(*decode(encoded.own_pickle, resolve))
+    if error is None:
+        try:
+            error = _rebuilt(*decode(encoded.parts, resolve), members=members)
+        except (Exception, SystemExit, GeneratorExit) as another:
+            error = RuntimeError(
+                f"The method raised an exception that cannot be unpickled in this process "
+                f"({type(another).__name__}: {text_of(another)}):\n{encoded.traceback.rstrip()}"
+            )
+    _CAUSE.__set__(error, RemoteTraceback(encoded.traceback))
+    return error
+
+
+def _pickles_itself(error: BaseException) -> bool:
+    """Return whether an exception's class says how it is pickled.
+
+    The standard library's classes do not count: they only adapt to their ``__init__``, and drop other attributes.
+    """
+    bases = (base for base in _MRO.__get__(type(error)) if not _PICKLING.isdisjoint(vars(base)))
+    is_registered = any(cls is type(error) for cls in copyreg.dispatch_table)
+    return is_registered or any(str(base.__module__).partition(".")[0] not in sys.stdlib_module_names for base in bases)
+
+
+def _unpickled(error: Any, notes: Any) -> Exception:
+    """Return the exception from a class's own pickle, with its notes, which a ``__reduce__`` rarely thinks of."""
+    if not isinstance(error, Exception):
+        raise TypeError(f"its pickle gives a {type(error).__name__}")
+    if notes is not None:
+        _DICT.__get__(error)["__notes__"] = notes
+    return error
+
+
+def _is_group(error: BaseException) -> bool:
+    return _GROUP is not None and issubclass(type(error), _GROUP)
 
 
 def _whole(error: BaseException) -> tuple[Any, Any, Any]:
-    return type(error), _ARGS.__get__(error), {**_builtin_state(error), **_DICT.__get__(error)}
+    args = (_GROUP.message.__get__(error),) if _is_group(error) else _ARGS.__get__(error)
+    return type(error), args, {**_slot_values(error), **_DICT.__get__(error)}
 
 
 def _with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
@@ -88,14 +166,22 @@ def _text_only(error: BaseException) -> tuple[Any, Any, Any]:
     return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {text_of(error)}",), {}
 
 
-def _builtin_state(error: BaseException) -> dict[str, Any]:
-    """Return state outside of ``args`` and ``__dict__``, such as an OSError's file name."""
-    state = {}
-    for base in type(error).__mro__:
-        for name, member in vars(base).items() if base.__module__ == "builtins" else ():
-            if isinstance(member, MemberDescriptorType) and name not in _NOT_SENT:
-                state[name] = member.__get__(error)
-    return {name: value for name, value in state.items() if value is not None}
+def _slots(cls: type) -> dict[str, Any]:
+    """Return the descriptors of the attributes outside of ``__dict__``: ``__slots__``, an OSError's file name, ..."""
+    bases = (base for base in reversed(cls.__mro__) if base is not _GROUP)
+    members = ((name, member) for base in bases for name, member in vars(base).items())
+    return {name: member for name, member in members if type(member) is MemberDescriptorType}
+
+
+def _slot_values(error: BaseException) -> dict[str, Any]:
+    values = {}
+    for name, slot in _slots(type(error)).items():
+        with contextlib.suppress(AttributeError):  # The slot is empty.
+            value = slot.__get__(error)
+            # An empty slot of a builtin class reads as None, but an OSError prints a file name that was set to None.
+            if slot.__objclass__.__module__ != "builtins" or (value is not None and name not in _NOT_SENT):
+                values[name] = value
+    return values
 
 
 def _traceback_of(error: BaseException) -> str:
@@ -123,20 +209,70 @@ def _or_repr(value: Any) -> Any:
     return value
 
 
-def _pack(encoded: bytes, text: str) -> bytes:
-    printable = text.encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
-    return msgspec.msgpack.encode((encoded, printable))
-
-
-def _rebuilt(cls: Any, args: Any, state: dict[str, Any]) -> BaseException:
-    builtin = builtin_base(cls)
-    error = rebuild_error(cls, args)
+def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
+    if members and issubclass(cls, _GROUP):
+        args = (*args, members)
+    try:
+        error: BaseException = rebuild_error(cls, args)
+    except TypeError:  # The class is written in C or Rust, so only its own constructor can make an instance.
+        error = cls(*args)
+    slots = _slots(cls)
     _ARGS.__set__(error, args)
     for name, value in state.items():
-        member = getattr(builtin, name, None)
-        if isinstance(member, MemberDescriptorType):
+        if name in slots:
             with contextlib.suppress(AttributeError, TypeError):  # A read-only attribute, already set from ``args``.
-                member.__set__(error, value)
-        else:
+                slots[name].__set__(error, value)
+        elif not (_is_group(error) and name in vars(_GROUP)):  # Release 0.1.0 sent a group's members twice.
             _DICT.__get__(error)[name] = value
     return error
+
+
+# Exceptions in ObjectRefs. ``ray.get`` raises an instance of a new class, which Ray derives from RayTaskError and the
+# class of the error's cause. Ray calls that class with the cause as its one argument, and also pickles the cause.
+
+
+def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
+    """Return the cause for a RayTaskError with which ``ray.get`` raises an instance of the class of ``error``.
+
+    That is ``error`` itself, unless Ray would fail at it, as it does at pydantic's ValidationError. ``reduced`` says
+    how to get the result of this function again, in the form that ``__reduce__`` returns.
+    """
+    cls = type(error)
+    try:
+        if not _is_group(error):  # Ray knows their constructor.
+            cls.__new__(cls, error)
+        if _pickles_itself(error):
+            encode(error)
+    except Exception:
+        return _DifficultCause(error, reduced)
+    return error
+
+
+class _DifficultCause(Exception):
+    """Stands for an exception inside a RayTaskError. When Ray derives a class from it, it hands out that exception."""
+
+    def __new__(cls, first: Any, *_: Any) -> Any:
+        return super().__new__(cls) if cls is _DifficultCause else _combined(first.args[0], cls)
+
+    def __reduce__(self) -> Any:
+        return self.args[1]
+
+
+def _combined(error: BaseException, of_ray: type) -> BaseException:
+    """Return a copy of ``error`` that is also a RayTaskError; or ``error`` itself, if its class does not allow that."""
+    cls = type(error)
+    bases = tuple(cls if base is _DifficultCause else base for base in of_ray.__bases__)
+    members = {"__init__": lambda *_, **__: None, "__str__": of_ray.__str__, "__reduce__": lambda _: error.__reduce__()}
+    try:
+        both = type(f"RayTaskError({cls.__name__})", bases, members)
+        _, args, state = _whole(error)
+        make, arguments, *_ = _attempt(error.__reduce__) or (cls, ())
+        if getattr(make, "__self__", None) is cls:  # A class method, which makes instances of subclasses too.
+            combined: BaseException = getattr(both, make.__name__)(*arguments)
+            _DICT.__get__(combined).update(_DICT.__get__(error))
+        else:
+            combined = _rebuilt(both, args, state, members=[])
+    except Exception:
+        return error
+    _DICT.__get__(combined)["cause"] = error
+    return combined

@@ -17,6 +17,7 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 
 from __future__ import annotations
 
+import copyreg
 import enum
 import io
 import pickle
@@ -590,7 +591,9 @@ def builtin_base(cls: type[BaseException]) -> Any:
 def _needs_rebuilding(cls: type[BaseException]) -> bool:
     """Return whether plain pickle would rebuild an exception by calling a non-builtin class with its ``args``."""
     builtin = builtin_base(cls)
-    return builtin is not cls and (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
+    if builtin is cls or cls in copyreg.dispatch_table:
+        return False
+    return (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
 
 
 @stored("rebuild_error")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Any
 
@@ -10,6 +11,7 @@ import ray
 
 import concoord_ray as concoord
 from tests.integration.samples import Call, by_remote, every_path
+from tests.pickling import raising
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -120,6 +122,25 @@ def test_builtin_errors_keep_their_type(call: Call) -> None:
         call(faulty.decode)
     with pytest.raises(ZeroDivisionError, match="by hand"):
         call(faulty.raise_this, ZeroDivisionError("by hand"))
+
+
+@every_path
+@raising.every_case
+def test_a_difficult_exception_arrives_whole(name: str, call: Call) -> None:
+    raising.check_arrival(name, call)
+
+
+def test_a_difficult_exception_keeps_its_type_when_its_ref_is_passed_on_or_awaited() -> None:
+    async def awaited() -> None:
+        await failed
+
+    runner, fail = concoord.replicated(raising.Runner).remote(), raising.CASES["own new"].fail
+    failed = runner.run.remote(fail)
+    for ref in (ray.remote(lambda _: None).remote(failed), runner.run.remote(failed)):
+        with pytest.raises(raising.Demanding):
+            ray.get(ref, timeout=60)
+    with pytest.raises(raising.Demanding):
+        asyncio.run(awaited())
 
 
 @every_path
