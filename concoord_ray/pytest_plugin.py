@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
-    """A new ensemble in the test's own process, without Ray. Its clock moves only by ``advance(seconds)``."""
+    """A new ensemble in the test's own process, without Ray. ``advance(seconds)`` skips time on its clock."""
     from concoord_ray.testing import local  # noqa: PLC0415
 
     if "concoord_ensemble" in request.fixturenames:

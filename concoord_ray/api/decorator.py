@@ -365,7 +365,7 @@ _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
     plan = attachment.plan
-    has_ray = not is_forked() and attachment is not stand_in()
+    has_ray = not is_forked() and stand_in() is None
     if _compared.get(cls) != plan.run_id and has_ray and (found := differing_libraries(plan, cls)):
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "

@@ -208,7 +208,7 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
     config = config_of(**{**defaults, **given})
     check_name(name)
     if (local := stand_in()) is not None:
-        return Ensemble(local.plan)
+        return Ensemble(local.start(name, {**defaults, **given}).plan)
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
@@ -399,7 +399,9 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
     lacks**.
     """
-    if not ray.is_initialized():
+    if (local := stand_in()) is not None:
+        local.stop(or_default(name))
+    if local is not None or not ray.is_initialized():
         return
     name = or_default(name)
     plan = records.find_plan(name)

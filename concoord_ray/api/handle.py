@@ -444,10 +444,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
         """
         attachment = attachment_to(self._ensemble_name, self._ensemble)
         if attachment.plan.ensemble != self._ensemble:
-            if attachment is stand_in():
+            if stand_in() is not None:
                 raise NoSuchObject(
-                    f"{self!r} was not created in this test, which has its own local ensemble. Create the object in "
-                    f"the test, or in a fixture that uses concoord_local; then concoord.get(...) finds it too."
+                    f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
+                    f"shutdown. Create the object in the test, or in a fixture that uses concoord_local; then "
+                    f"concoord.get(...) finds it too."
                 )
             raise NoSuchObject(
                 f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "

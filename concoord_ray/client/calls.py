@@ -144,7 +144,8 @@ class PendingCall:
     is_taken = False
     #: Whether the caller has received an error. There is then nothing to cancel.
     has_raised = False
-    #: The time at which the call times out, by ``time.monotonic``, and the timer that is set for that time.
+    #: The caller's timeout, the time at which it ends by ``time.monotonic``, and the timer that is set for that time.
+    timeout_s: float | None = None
     deadline_s: float | None = None
     timer: asyncio.TimerHandle | None = None
     #: The method's own timeout, as in ``acquire(timeout=1)``, and the timer for the next check whether its reply is
@@ -180,7 +181,7 @@ class PendingCall:
         self.readonly = readonly
         self.flags = flags
         if timeout_s is not None:
-            self.deadline_s = time.monotonic() + timeout_s
+            self.timeout_s, self.deadline_s = timeout_s, time.monotonic() + timeout_s
         if wait_s is not None:
             self.wait_s = wait_s
 

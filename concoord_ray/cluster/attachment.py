@@ -18,9 +18,9 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import ray
 from typing_extensions import override
@@ -163,22 +163,37 @@ _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 _parents: list[Attachment] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
 _lock = threading.RLock()
-#: The attachments of the open ``testing.local()`` blocks. The last one takes the place of every ensemble.
-_stand_ins: list[Attachment] = []
+
+
+class StandIn(Protocol):
+    """The ensembles of a ``testing.local()`` block, which take the place of those on Ray."""
+
+    #: The attachments to the ensembles that are running, by name.
+    running: dict[str, Attachment]
+
+    def start(self, name: str, settings: Mapping[str, Any]) -> Attachment:
+        """Return the attachment to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+
+    def stop(self, name: str) -> None:
+        """Stop an ensemble, if it is running."""
+
+
+#: One for each open ``testing.local()`` block. Only the last one counts.
+_stand_ins: list[StandIn] = []
 
 
 @contextlib.contextmanager
-def standing_in(attachment: Attachment) -> Iterator[None]:
-    """Make ``find_attachment`` return ``attachment`` for every ensemble name, within the ``with`` block."""
-    _stand_ins.append(attachment)
+def standing_in(ensembles: StandIn) -> Iterator[None]:
+    """Make ``find_attachment`` look for every ensemble among ``ensembles``, within the ``with`` block."""
+    _stand_ins.append(ensembles)
     try:
         yield
     finally:
-        _stand_ins.remove(attachment)
+        _stand_ins.remove(ensembles)
 
 
-def stand_in() -> Attachment | None:
-    """Return the attachment of ``testing.local()``, or None outside of its block."""
+def stand_in() -> StandIn | None:
+    """Return the ensembles of ``testing.local()``, or None outside of its block."""
     return _stand_ins[-1] if _stand_ins else None
 
 
@@ -193,7 +208,7 @@ def check_has_members(what: str) -> None:
 
 def attachments() -> list[Attachment]:
     """Return all attachments of this process."""
-    return [*_attachments.values(), *_stand_ins]
+    return [*_attachments.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
 
 
 def find_attachment(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment | None:
@@ -203,7 +218,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
     the ensemble that has the name now.
     """
     if _stand_ins:
-        return _stand_ins[-1]
+        return _stand_ins[-1].start(name, {})
     known = _attachments.get(name)
     if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, run_id):
         return known
@@ -293,7 +308,7 @@ def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachm
         try:
             return attachment, attachment.client.call(question, readonly=readonly)
         except NoSuchObject:
-            if not attachment.client.is_gone or attachment in _stand_ins:
+            if not attachment.client.is_gone or _stand_ins:
                 raise
 
 

@@ -6,29 +6,30 @@ Handles, the client and the state machine are the real ones. ``InProcessReplica`
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import secrets
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+from weakref import WeakSet
 
 from typing_extensions import override
 
 from concoord_ray.api import module_handles
 from concoord_ray.api.ensemble import kill_session
-from concoord_ray.client.calls import GIVES_BACK, PendingCall
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment, standing_in
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import config_of
-from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError
+from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED
 from concoord_ray.roles.directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.mocks import sharing_mocks
 from concoord_ray.testing.refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
@@ -40,12 +41,14 @@ _INSIDE = (
     "the object itself, such as self, instead of a handle."
 )
 _FOR_EVER = (
-    "{method} would wait for ever: the clock of a local ensemble stands still, so no timeout ends it, and this test "
-    "has no other thread. Start the call with .remote(), with .aio() or on a thread, and then call advance(seconds)."
+    "{method} would wait for ever: it has no timeout, no timer is set, and this test has no other thread that could "
+    "end the wait. Give it a timeout, or start it with .remote(), with .aio() or on a thread."
 )
 _FORKED = "A local ensemble exists only in the test's own process, and this is a child. Use concoord_ensemble."
-#: How often a blocked thread checks whether another thread is left that could end its call.
+#: How often a blocked thread checks whether anything is left that could end its call.
 _LOOK_AGAIN_S = 1.0
+#: How often ``wait_for_waiters`` counts the waiting calls.
+_POLL_S = 0.001
 
 
 class _SteppingClient(Client):
@@ -54,11 +57,13 @@ class _SteppingClient(Client):
     When ``begin`` returns, the call has ended or is parked. So a test knows the order of its calls and of ``advance``.
     """
 
-    def __init__(self, boot: Boot) -> None:
+    def __init__(self, boot: Boot, clock: Clock) -> None:
         super().__init__(boot, None, "this test")
-        #: The parked calls that have a timeout, each with its deadline in ensemble time.
-        self.deadlines: dict[PendingCall, int] = {}
+        self.clock = clock
+        #: The calls of ``.remote()``. Nobody waits for such a call until its ref is read.
+        self.with_refs: WeakSet[PendingCall] = WeakSet()
         self.replica = InProcessReplica(self)
+        clock.add(self.replica)
         self.on_loop(self.tracker.open_session)
         self.replica.settle()
 
@@ -66,12 +71,12 @@ class _SteppingClient(Client):
     def run(self, call: PendingCall) -> None:
         if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
-        if self.is_on_loop or call.deadline_s is not None:
+        if self.is_on_loop:
             super().run(call)
             return
         self.begin(call)
         while not call.wait(_LOOK_AGAIN_S):
-            if {*threading.enumerate()} <= {threading.current_thread(), self._thread} and self.replica.is_parked(call):
+            if call.flags & PARKS and self.clock.is_deadlocked() and call.ending is None:
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
 
     @property
@@ -84,15 +89,13 @@ class _SteppingClient(Client):
     def begin(self, call: PendingCall) -> None:
         if self.pid != os.getpid():
             raise ConfigurationError(_FORKED)
-        call.wait_s = None  # Only ``advance`` ends a method's own timeout, however much real time passes.
-        if call.deadline_s is not None:
-            self.deadlines[call] = self.replica.time_ns + int((call.deadline_s - time.monotonic()) * 1e9)
+        self.clock.note_call(call, self.replica)
         if not self.is_on_loop:
             self._attempt(call)
         if call.ending is None:
             super().begin(call)  # The loop sends the same entry again, and the log executes it once.
-        else:
-            self.deadlines.pop(call, None)
+            if call not in self.with_refs:
+                self.clock.note_wait(lambda: call.ending is not None)
 
     def _attempt(self, call: PendingCall) -> None:
         """Execute a call on this thread, after all earlier calls.
@@ -108,24 +111,23 @@ class _SteppingClient(Client):
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
 
-    def fire_timeouts(self) -> float:
-        """Time out the calls that are due by ``replica.time_ns``. Return the next deadline, or infinity if none."""
-        for call, deadline_ns in self.deadlines.copy().items():
-            if call.ending is not None or deadline_ns <= self.replica.time_ns:
-                self.deadlines.pop(call, None)
-                self.on_loop(self.tracker.time_out, call)
-        self.replica.settle()
-        return min(self.deadlines.copy().values(), default=math.inf)
-
 
 class _LocalAttachment(Attachment):
     """The attachment to a local ensemble. It has no gateway, and never uses Ray."""
 
-    def __init__(self, plan: Plan, client: _SteppingClient) -> None:
+    client: _SteppingClient
+
+    def __init__(self, plan: Plan, clock: Clock) -> None:
         self.plan = plan
-        self.client = client
+        self.client = _SteppingClient(plan.boot(Role.CLIENT, 0), clock)
         self.needs_gateway = set()
-        self.make_ref = lambda call, finished: LocalRef(client.replica, call, finished)
+        self.make_ref = self._make_ref
+
+    def _make_ref(self, call: PendingCall, finished: Callable[[], None]) -> LocalRef:
+        client = self.client
+        client.with_refs.add(call)
+        client.clock.note_call(call, client.replica)  # A call with refs as arguments does not go through ``begin``.
+        return LocalRef(client.replica, client.clock, call, finished)
 
     @override
     def is_usable(self) -> bool:
@@ -136,20 +138,65 @@ class _LocalAttachment(Attachment):
         """Do nothing: ``make_ref`` needs no Ray."""
 
 
+class _Ensembles:
+    """The ensembles of one ``local()`` block. Each starts when its name is first used."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
+        config_of(**self._settings)  # Refuse bad settings now, and not at the first call.
+        self.clock = Clock()
+        self.running: dict[str, Attachment] = {}
+        self._lock = threading.RLock()
+        self._pid = os.getpid()
+
+    def start(self, name: str, settings: Mapping[str, Any]) -> Attachment:
+        """Return the attachment to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+        if self._pid != os.getpid():
+            raise ConfigurationError(_FORKED)
+        if (found := self.running.get(name)) is not None:
+            return found
+        with self._lock:
+            if name not in self.running:
+                plan = Plan(
+                    name, uuid.uuid4().hex, secrets.token_bytes(32), config_of(**{**settings, **self._settings})
+                )
+                self.running[name] = _LocalAttachment(plan, self.clock)
+            return self.running[name]
+
+    def stop(self, name: str) -> None:
+        """Stop an ensemble. One that would keep its state on disk or in an archive just goes on."""
+        found = self.running.get(name)
+        if found is not None and not (found.plan.config.storage or found.plan.config.archive):
+            self._end(name)
+
+    def close(self) -> None:
+        """Stop the clock and all ensembles."""
+        self.clock.close()
+        for name in list(self.running):
+            self._end(name)
+
+    def _end(self, name: str) -> None:
+        if (found := self.running.pop(name, None)) is not None:
+            found.client.tracker.is_gone = True
+            found.client.close()
+
+
 class LocalEnsemble:
-    """Controls the time and the faults of a local ensemble.
+    """Controls the time and the faults of a local ensemble. If a test uses several, it controls them all together.
 
     Get it from ``local()``, or from the fixture ``concoord_local``.
     """
 
-    def __init__(self, client: _SteppingClient) -> None:
-        self._client = client
-        self._replica = client.replica
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
 
     @property
     def now(self) -> float:
-        """The Unix time in seconds that ``concoord.now()`` returns in methods. Only ``advance`` moves it."""
-        return (self._replica.began_ns + self._replica.time_ns) / 1e9
+        """The Unix time in seconds that ``concoord.now()`` returns in methods.
+
+        It stands still until ``advance`` moves it, or until a caller has waited for a deadline in real time.
+        """
+        return (self._clock.began_ns + self._clock.time_ns) / 1e9
 
     def advance(self, seconds: float) -> None:
         """Move the clock forward, at once. Timers fire and waiting calls time out in order, each at its own time.
@@ -159,15 +206,7 @@ class LocalEnsemble:
         """
         if not 0 <= seconds <= LONGEST_DELAY_S:
             raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
-        self._client.check_open()
-        replica = self._replica
-        until_ns, errors_before = replica.time_ns + round(seconds * 1e9), replica.timer_errors
-        timeout_ns = self._client.fire_timeouts()
-        while replica.time_ns < until_ns:
-            replica.step_towards(int(min(until_ns, timeout_ns)))
-            timeout_ns = self._client.fire_timeouts()
-        if count := replica.timer_errors - errors_before:
-            raise ConcoordError(f"Exceptions in the callbacks of timers: {count}. The last:\n{replica.last_traceback}")
+        self._clock.advance(round(seconds * 1e9))
 
     def restart(self) -> None:
         """Write the whole state to a snapshot, and go on from that snapshot, as a replica does after a crash.
@@ -175,17 +214,22 @@ class LocalEnsemble:
         Handles, held locks, waiting calls, timers and idempotency keys all stay. Raises SnapshotFailed, and changes
         nothing, if an object cannot be pickled or unpickled; the message says which.
         """
-        self._client.check_open()
-        self._replica.restart()
+        for replica in self._clock.replicas:
+            replica.restart()
 
     def wait_for_waiters(self, count: int = 1, timeout: float = 60.0) -> None:
         """Block until at least ``count`` calls wait in the ensemble. Use it before ``advance`` if other threads call.
 
         Raises CallTimeout after ``timeout`` seconds of real time.
         """
-        if not self._replica.wait_until_parked(count, timeout):
-            waiting = self._replica.machine.state.n_parked
-            raise CallTimeout(f"After {timeout} s, {waiting} calls wait in the ensemble, and not {count}.")
+        until_s = time.monotonic() + timeout
+        while True:
+            self._clock.hold()
+            if (waiting := sum(replica.n_parked for replica in self._clock.replicas)) >= count:
+                return
+            if time.monotonic() >= until_s:
+                raise CallTimeout(f"After {timeout} s, {waiting} calls wait in the ensemble, and not {count}.")
+            time.sleep(_POLL_S)
 
     def expire_session(self) -> None:
         """End this process's session, as if the process had hung for too long.
@@ -193,33 +237,30 @@ class LocalEnsemble:
         Everything that it held is released, and its waiting calls raise SessionExpired. If no call is waiting, the next
         call that is not read-only raises SessionExpired.
         """
-        self._replica.settle()
-        if (session := self._client.tracker.session_id) is not None:
-            kill_session(session)
+        for replica in self._clock.replicas:
+            replica.settle()
+            if (session := replica.client.tracker.session_id) is not None:
+                kill_session(session, ensemble=replica.client.boot.name)
 
 
 @contextlib.contextmanager
 def local(**settings: Any) -> Iterator[LocalEnsemble]:
     """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
 
-    Within the block this ensemble replaces every other, on all threads, and ``concoord.init`` starts nothing. Methods
-    run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``. If a module
-    created an object when it was imported, that object is created again here, and the module's handle points to it.
+    Within the block, on all threads, every name of an ensemble stands for a local one, which starts when it is first
+    used. Methods run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``
+    moves it, or until a caller has waited for a deadline in real time. If a module created an object when it was
+    imported, that object is created again here, and the module's handle points to it.
 
     ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
-    Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``.
+    Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
+    precedence over those of ``concoord.init``.
     """
-    config = config_of(**{"acceptors": 1, "replicas": 1, **_PATIENT, **settings})
-    plan = Plan("local", uuid.uuid4().hex, secrets.token_bytes(32), config)
-    client = _SteppingClient(plan.boot(Role.CLIENT, 0))
-    try:
-        with (
-            standing_in(_LocalAttachment(plan, client)),
-            known_to_ray(),
-            sharing_mocks(),
-            module_handles.created_again(in_every_ensemble=True),
-        ):
-            yield LocalEnsemble(client)
-    finally:
-        client.tracker.is_gone = True
-        client.close()
+    with (
+        contextlib.closing(_Ensembles(settings)) as ensembles,
+        standing_in(ensembles),
+        known_to_ray(),
+        sharing_mocks(),
+        module_handles.created_again(in_every_ensemble=True),
+    ):
+        yield LocalEnsemble(ensembles.clock)

@@ -24,18 +24,24 @@ from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.client.session import Failed
 from concoord_ray.errors import CallCancelled
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.pickling.exceptions import as_cause, error_text
+from concoord_ray.protocol.commands import MethodFlag, Outcome
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.runtime.introspection import summary_of
+from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.replica import InProcessReplica
 
 
 class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
     """The ObjectRef of one call. As in a real ensemble, dropping it cancels a call that waits for a grant."""
 
-    def __init__(self, replica: InProcessReplica, call: PendingCall, finished: Callable[[], None]) -> None:
+    def __init__(
+        self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
+    ) -> None:
         """Create the ref before the call starts. ``finished`` is called when the call has ended."""
         super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
         client, self._replica = replica.client, replica
-        self._call = call
+        self.clock, self._call = clock, call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the call.
         call.on_end = partial(_ended, client, self._future, finished)
@@ -46,10 +52,21 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         raise TypeError("The ObjectRef of a call to a local ensemble cannot be pickled: ray.get it first.")
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return (yield from asyncio.wrap_future(self._future).__await__())
+        awaited, call = asyncio.wrap_future(self._kept_future()), self._call
+        self.clock.note_wait(lambda: call.ending is not None or awaited.done())
+        yield from awaited.__await__()
+        return self.copy_of_result()
 
     def future(self) -> Future[Any]:
-        """Return a future of the call's result."""
+        """Return a future of the call's result. From now on, the clock takes it that somebody waits for the call."""
+        call = self._call
+        self.clock.note_wait(lambda: call.ending is not None)
+        return self._kept_future()
+
+    def _kept_future(self) -> Future[Any]:
+        """Return the future, and keep this ref alive until the future is done, as Ray does."""
+        kept = [self]
+        self._future.add_done_callback(lambda _: kept.clear())
         return self._future
 
     def cancel(self) -> None:
@@ -57,12 +74,20 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._replica.client.on_loop(_cancel, self._replica.client, self._call)
 
     def settled_future(self) -> Future[Any]:
-        """Let the client handle pending replies, then return ``future()``. So it is done if the call was answered."""
+        """Let the client handle pending replies, then return the future. So it is done if the call was answered."""
         if not self._future.done():
             self._replica.settle()
-        if self._call.ending is not None:
-            concurrent.futures.wait([self._future])
+        self.wait_if_answered()
         return self._future
+
+    def copy_of_result(self) -> Any:
+        """Decode the result of the call anew. Ray, too, gives each reader of a ref a copy of its own."""
+        return self._call.result()
+
+    def wait_if_answered(self) -> None:
+        """If the call has ended, wait for the thread that decodes its result."""
+        if self._call.ending is not None and not self._future.done():
+            concurrent.futures.wait([self._future])
 
 
 def _cancel(client: Client, call: PendingCall) -> None:
@@ -92,10 +117,12 @@ def _ended(client: Client, future: Future[Any], finished: Callable[[], None], ca
 def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
     if isinstance(error, CallCancelled) and isinstance(call.ending, Failed):
         return ray.exceptions.TaskCancelledError()
-    method = getattr(call.command, "method", "")
-    of_task: Any = ray.exceptions.RayTaskError(method, f"{type(error).__name__}: {error}", error)
+    reply, text = call.ending, summary_of(error)
+    if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
+        text = error_text(reply.payload)
+    cause = as_cause(error, (RuntimeError, (text,)))  # Ray only checks that it can be pickled.
+    of_task: Any = ray.exceptions.RayTaskError(getattr(call.command, "method", ""), text, cause)
     raised: BaseException = of_task.as_instanceof_cause()
-    raised.__cause__ = error
     return raised
 
 
@@ -112,11 +139,39 @@ def known_to_ray() -> Iterator[None]:
 
 
 def _are_rays(refs: Any) -> bool:
-    """Return whether ``refs`` is anything but a list of ``LocalRef``s. Raises TypeError for a mix of both kinds."""
-    kinds = {isinstance(ref, LocalRef) for ref in refs} if isinstance(refs, list) else {False}
-    if len(kinds) > 1:
-        raise TypeError("Refs of a local ensemble and refs of Ray cannot be in one list: wait for them separately.")
-    return False in kinds
+    """Return whether ``refs`` is anything but a list of refs that is empty or has a ``LocalRef``."""
+    if not isinstance(refs, list) or not all(isinstance(ref, ray.ObjectRef) for ref in refs):
+        return True
+    return bool(refs) and not any(isinstance(ref, LocalRef) for ref in refs)
+
+
+def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_error: bool) -> list[Future[Any]]:
+    """Block until ``count`` refs have resolved, for at most ``timeout`` seconds of real time. Return all futures."""
+    futures = [ref.settled_future() if isinstance(ref, LocalRef) else ref.future() for ref in refs]
+    own, has_returned = [ref for ref in refs if isinstance(ref, LocalRef)], False
+
+    def is_over() -> bool:
+        for ref in own:
+            ref.wait_if_answered()
+        done = [future for future in futures if future.done()]
+        return has_returned or len(done) >= count or (ends_at_error and any(future.exception() for future in done))
+
+    if own and timeout != 0:
+        own[0].clock.note_wait(is_over)
+    try:
+        with contextlib.suppress(concurrent.futures.TimeoutError):
+            for future in islice(concurrent.futures.as_completed(futures, timeout), count):
+                if ends_at_error and future.exception() is not None:
+                    break
+    finally:
+        has_returned = True
+        own.clear()  # The clock must not keep a ref alive: dropping it cancels its call.
+    return futures
+
+
+def _value(ref: Any, future: Future[Any]) -> Any:
+    value = future.result()
+    return ref.copy_of_result() if isinstance(ref, LocalRef) else value
 
 
 def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
@@ -124,11 +179,11 @@ def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None 
         return _get(of_ray, [object_refs], timeout=timeout)[0]
     if _are_rays(object_refs):
         return of_ray(object_refs, timeout=timeout, **options)
-    futures = [ref.settled_future() for ref in object_refs]
-    done, waiting = concurrent.futures.wait(futures, timeout, concurrent.futures.FIRST_EXCEPTION)
-    if waiting and not any(future.exception() for future in done):
+    futures = _wait_for(object_refs, len(object_refs), timeout, ends_at_error=True)
+    values = [_value(ref, future) for ref, future in zip(object_refs, futures, strict=True) if future.done()]
+    if len(values) < len(futures):
         raise ray.exceptions.GetTimeoutError("Get timed out: some calls have not ended.")
-    return [future.result() for future in futures if future in done]
+    return values
 
 
 def _wait(
@@ -141,12 +196,14 @@ def _wait(
 ) -> Any:
     if _are_rays(ray_waitables):
         return of_ray(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
+    if len(set(ray_waitables)) < len(ray_waitables):
+        raise ValueError("ray.wait needs a list of different refs.")
     if ray_waitables and not 0 < num_returns <= len(ray_waitables):
         raise ValueError(f"num_returns={num_returns}: give a number from 1 to {len(ray_waitables)}")
-    with contextlib.suppress(concurrent.futures.TimeoutError):
-        ended = concurrent.futures.as_completed([ref.settled_future() for ref in ray_waitables], timeout)
-        list(islice(ended, num_returns))
-    ready = dict.fromkeys([ref for ref in ray_waitables if ref.future().done()][:num_returns])
+    futures = _wait_for(ray_waitables, num_returns, timeout, ends_at_error=False)
+    ready = dict.fromkeys(
+        [ref for ref, future in zip(ray_waitables, futures, strict=True) if future.done()][:num_returns]
+    )
     return list(ready), [ref for ref in ray_waitables if ref not in ready]
 
 

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Iterator
 
-from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.machine.state_machine import StateMachine
@@ -33,15 +32,14 @@ class InProcessReplica:
         """Start the ``client``, and connect it to this replica."""
         self.client = client
         self.machine = StateMachine(client.boot.ensemble, client.boot.config)
-        #: Ensemble time. It moves only by ``step_towards``.
+        #: Ensemble time. It moves only by ``move_to``.
         self.time_ns = 0
-        #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
-        self.began_ns = int(time.time()) * 10**9
+        #: The Unix time at ensemble time 0.
+        self.began_ns = time.time_ns()
         #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
         self.timer_errors, self.last_traceback = 0, ""
         self._crowded: tuple[int, ...] = ()
-        #: The lock of the state machine. Its waiters are notified after each slot.
-        self._executed = threading.Condition()
+        self._lock = threading.RLock()
         self._executing_thread: int | None = None
         client.tracker.participant.send = self.receive  # type: ignore[method-assign]
         client.start()
@@ -107,14 +105,17 @@ class InProcessReplica:
             self.timer_errors += applied.timer_errors
             self.last_traceback = "".join(text for _, text in applied.tracebacks) or self.last_traceback
             self.send(*applied.replies)
-            self._executed.notify_all()
         return applied.replies
 
-    def step_towards(self, until_ns: int) -> None:
-        """Move the time to the next deadline, but not beyond ``until_ns``, and handle the deadlines that are due."""
+    def next_deadline_ns(self) -> int | None:
+        """Return the ensemble time at which the next timer or timeout of a method is due; None if there is none."""
+        with self._lock:
+            return self.machine.state.timers.next_deadline_ns()
+
+    def move_to(self, time_ns: int) -> None:
+        """Set the time, and handle the deadlines that are due."""
         with self._executing():
-            deadline_ns = self.machine.state.timers.next_deadline_ns()
-            self.time_ns = max(self.time_ns, until_ns if deadline_ns is None else min(deadline_ns, until_ns))
+            self.time_ns = time_ns
             self.decide()
 
     def restart(self) -> None:
@@ -128,21 +129,15 @@ class InProcessReplica:
                 raise SnapshotFailed(text, object_id, class_name)
             self.machine = restored
 
-    def is_parked(self, call: PendingCall) -> bool:
-        """Return whether a call waits in an object."""
-        self.settle()
-        with self._executed:
-            session = None if call.entry is None else self.machine.state.sessions.get(call.entry.session)
-            return session is not None and call.entry is not None and call.entry.seq in session.parked
-
-    def wait_until_parked(self, count: int, timeout_s: float) -> bool:
-        """Wait until ``count`` calls are parked. Return False after ``timeout_s``."""
-        with self._executed:
-            return self._executed.wait_for(lambda: self.machine.state.n_parked >= count, timeout_s)
+    @property
+    def n_parked(self) -> int:
+        """How many calls wait in objects."""
+        with self._lock:
+            return self.machine.state.n_parked
 
     @contextlib.contextmanager
     def _executing(self) -> Iterator[None]:
-        with self._executed:
+        with self._lock:
             before, self._executing_thread = self._executing_thread, threading.get_ident()
             try:
                 yield

@@ -87,7 +87,8 @@ def is_ready(ref: Any) -> bool:
 
 def test_the_public_functions_work_on_every_name_of_an_ensemble() -> None:
     ensemble = concoord.init("production", replicas=5, storage="nowhere")
-    concoord.Counter.options(name="hits", ensemble="production").remote(1)
+    concoord.Counter.options(name="hits", ensemble="production").remote(7)
+    concoord.Counter.options(name="hits").remote(1)
     assert concoord.get("hits").increment() == 2
     assert (concoord.list_objects(), concoord.ps().n_objects, concoord.inspect("hits").info.name) == (
         ["hits"],
@@ -95,7 +96,8 @@ def test_the_public_functions_work_on_every_name_of_an_ensemble() -> None:
         "hits",
     )
     concoord.delete("hits")
-    assert concoord.list_objects() == []
+    ensemble.shutdown()  # It has storage, so its objects stay.
+    assert (concoord.list_objects(), concoord.get("hits", ensemble="production").getvalue()) == ([], 7)
     for needs_members in (ensemble.status, ensemble.resize, concoord.recover, lambda: concoord.backup("nowhere")):
         with pytest.raises(concoord.ConfigurationError, match="concoord_ensemble"):
             needs_members()
@@ -132,11 +134,6 @@ def test_advance_ends_every_kind_of_timeout(concoord_local: LocalEnsemble, pool:
     assert [each.result(PATIENCE_S) for each in timed] == [False, False]
     with pytest.raises(concoord.CallTimeout, match="0 calls wait"):
         concoord_local.wait_for_waiters(timeout=0)
-
-
-def test_a_callers_own_timeout_also_ends_in_real_time() -> None:
-    with pytest.raises(concoord.CallTimeout):
-        concoord.Event.remote().wait.options(timeout=0.01)()
 
 
 def test_threads_and_coroutines_exclude_each_other(pool: ThreadPoolExecutor) -> None:
@@ -308,7 +305,7 @@ def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autosp
 
 def test_a_handle_of_a_real_ensemble_does_not_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:
     counter: Any = concoord.Counter.remote()
-    monkeypatch.setitem(attachment._attachments, "local", counter.concoord_attachment())
+    monkeypatch.setitem(attachment._attachments, "default", counter.concoord_attachment())
     with concoord.testing.local(), pytest.raises(concoord.NoSuchObject):
         counter.increment()
 
@@ -317,8 +314,10 @@ def test_a_call_that_nobody_could_end_raises_instead_of_hanging(monkeypatch: pyt
     monkeypatch.setattr(in_process, "_LOOK_AGAIN_S", 0.01)
     monkeypatch.setattr(threading, "enumerate", lambda: [threading.current_thread()])  # Other tests may leave threads.
     jobs = concoord.Queue[str].remote()
-    with pytest.raises(concoord.ConfigurationError, match=r"get would wait for ever.*advance"):
-        jobs.get(timeout=0.1)
+    with pytest.raises(concoord.ConfigurationError, match=r"get would wait for ever.*timeout"):
+        jobs.get()
+    with pytest.raises(queue.Empty):
+        jobs.get(timeout=0.05)
     jobs.put("job")
     assert jobs.get() == "job"
 

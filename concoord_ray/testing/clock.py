@@ -1,0 +1,189 @@
+"""The clock of a test's local ensembles. It stands still until ``advance`` moves it, or until a caller waits for it.
+
+Once callers have waited, in real time, for as long as the next deadline is away, the clock goes to that deadline. So a
+wait takes about as long as on Ray, and other threads get as much time to end it. A shorter wait does not move the clock
+at all, so a test that skips its long waits by ``advance`` sees exact times, however many threads it has.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable
+
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.errors import ConcoordError
+from concoord_ray.testing.replica import InProcessReplica
+
+logger = logging.getLogger(__name__)
+
+#: How often the clock looks whether callers still wait.
+_POLL_S = 0.005
+#: A longer time between two looks counts as this much: the process did not run, or a method was at a breakpoint.
+_LONGEST_POLL_NS = 2 * 10**7
+#: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
+_HOLD_NS = 2 * 10**9
+#: The names of the clock's thread and of the clients' threads begin with this.
+_OUR_THREADS = "concoord-"
+
+#: A caller's wait, as a function that returns whether the wait is over.
+Wait = Callable[[], bool]
+
+
+class Clock:
+    """The time of all ensembles in one ``local()`` block.
+
+    ``note_call`` and ``note_wait`` take no lock, because a finalizer may make a call on any thread at any moment.
+    """
+
+    def __init__(self) -> None:
+        #: Ensemble time.
+        self.time_ns = 0
+        #: The Unix time at ensemble time 0. It is a whole second, so that differences of ``now()`` come out even.
+        self.began_ns = int(time.time()) * 10**9
+        self._replicas: list[InProcessReplica] = []
+        #: The calls that have a timeout of their caller's, each with its deadline and its replica.
+        self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
+        self._waits: set[Wait] = set()
+        #: For how long callers have waited for the next deadline, and how much of that was after the latest call.
+        self._waited_ns = self._quiet_ns = 0
+        #: The thread that called ``hold`` last.
+        self._holder: threading.Thread | None = None
+        self._moving = threading.RLock()
+        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._is_closed = False
+        threading.Thread(target=self._run, name=f"{_OUR_THREADS}clock", daemon=True).start()
+
+    def close(self) -> None:
+        """End the clock's thread."""
+        self._is_closed = True
+        self._bell.put(None)
+
+    @property
+    def replicas(self) -> list[InProcessReplica]:
+        """The replicas of the ensembles that are running."""
+        return [replica for replica in self._replicas if not replica.client.is_closed]
+
+    def add(self, replica: InProcessReplica) -> None:
+        """Put a new ensemble's replica on this clock."""
+        replica.began_ns, replica.time_ns = self.began_ns, self.time_ns
+        self._replicas.append(replica)
+
+    def note_call(self, call: PendingCall, replica: InProcessReplica) -> None:
+        """Take the timeouts of a call that is about to start off real time, and put them on this clock."""
+        if call.timeout_s is not None:
+            self._timeouts[call] = self.time_ns + round(call.timeout_s * 1e9), replica
+            call.timeout_s = call.deadline_s = None
+        call.wait_s = None  # The method's own timeout is a deadline in the replica.
+        if not call.readonly:
+            self._quiet_ns = 0
+
+    def note_wait(self, is_over: Wait) -> None:
+        """Count the real time from now until ``is_over()`` as time for which a caller has waited."""
+        if is_over():
+            return
+        if threading.current_thread() is self._holder:  # A thread that waits checks no outcome.
+            self._waited_ns = max(0, self._waited_ns)
+        self._waits.add(is_over)
+        if self._bell.empty():
+            self._bell.put(None)
+
+    def hold(self) -> None:
+        """Forget how long callers have waited. For ``_HOLD_NS``, only a new wait of this thread moves the clock."""
+        with self._moving:
+            self._waited_ns, self._quiet_ns, self._holder = -_HOLD_NS, 0, threading.current_thread()
+
+    def advance(self, duration_ns: int) -> None:
+        """Move the clock forward at once, from deadline to deadline. Raises ConcoordError if timers have raised."""
+        with self._moving:
+            until_ns = self.time_ns + duration_ns
+            self._settle()
+            before = {replica: replica.timer_errors for replica in self._replicas}
+            while self.time_ns < until_ns:
+                deadline_ns = self._next_deadline_ns()
+                self._move_to(until_ns if deadline_ns is None else min(deadline_ns, until_ns))
+            self.hold()
+            if failures := _timer_failures(before):
+                raise ConcoordError(failures)
+
+    def is_deadlocked(self) -> bool:
+        """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
+        with self._moving:
+            self._settle()
+            others = set(threading.enumerate()) - {threading.current_thread()}
+            return self._next_deadline_ns() is None and all(each.name.startswith(_OUR_THREADS) for each in others)
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            self._bell.get()
+            looked_ns = time.monotonic_ns()
+            while self._waits and not self._is_closed:
+                time.sleep(_POLL_S)
+                before_ns, looked_ns = looked_ns, time.monotonic_ns()
+                try:
+                    with self._moving:
+                        self._count(min(looked_ns - before_ns, _LONGEST_POLL_NS))
+                except ConcoordError:  # That ensemble has stopped, and its calls fail. The others go on.
+                    logger.exception("a local ensemble has stopped in a timer")
+
+    def _count(self, waited_ns: int) -> None:
+        """Add real time for which callers have waited, and pass the deadlines for which they have waited long enough.
+
+        A call during the wait may have set or renewed a deadline, as ``extend`` does, and a jump would cut that
+        deadline short. So the clock moves by no more than the time since the latest call. While calls keep coming, it
+        therefore runs at the speed of real time instead of jumping.
+        """
+        before = {replica: replica.timer_errors for replica in self._replicas}
+        while self._is_waited_for() and (deadline_ns := self._next_deadline_ns()) is not None:
+            self._waited_ns += waited_ns
+            self._quiet_ns += waited_ns
+            waited_ns, distance_ns = 0, deadline_ns - self.time_ns
+            if self._waited_ns < distance_ns:
+                break
+            step_ns = min(self._quiet_ns, distance_ns)
+            self._quiet_ns -= step_ns
+            self._move_to(self.time_ns + step_ns)
+            if step_ns < distance_ns:
+                break
+            self._waited_ns -= distance_ns
+        if failures := _timer_failures(before):
+            logger.error("%s", failures)
+
+    def _is_waited_for(self) -> bool:
+        self._waits.difference_update([is_over for is_over in self._waits.copy() if is_over()])
+        return bool(self._waits) and not self._is_closed
+
+    def _next_deadline_ns(self) -> int | None:
+        deadlines = [replica.next_deadline_ns() for replica in self.replicas]
+        for call, (deadline_ns, _) in self._timeouts.copy().items():
+            if call.ending is None:
+                deadlines.append(deadline_ns)
+            else:
+                del self._timeouts[call]
+        return min((max(each, self.time_ns) for each in deadlines if each is not None), default=None)
+
+    def _move_to(self, time_ns: int) -> None:
+        """Set the time, and handle the deadlines that are due. Return when the callers have their replies."""
+        self.time_ns = time_ns
+        for replica in self.replicas:
+            replica.move_to(time_ns)
+        for call, (deadline_ns, replica) in self._timeouts.copy().items():
+            if deadline_ns <= time_ns:
+                del self._timeouts[call]
+                replica.client.on_loop(replica.client.tracker.time_out, call)
+        self._settle()
+
+    def _settle(self) -> None:
+        for replica in self.replicas:
+            replica.settle()
+
+
+def _timer_failures(before: dict[InProcessReplica, int]) -> str:
+    """Describe the exceptions of timers since each replica had counted so many. Return "" if there were none."""
+    return "\n".join(
+        f"Exceptions in the callbacks of timers: {replica.timer_errors - count}. The last:\n{replica.last_traceback}"
+        for replica, count in before.items()
+        if replica.timer_errors > count
+    )

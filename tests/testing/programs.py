@@ -1,0 +1,222 @@
+"""Programs that give the same outcome in a local ensemble and on Ray. Each states that outcome.
+
+``test_like_ray.py`` and ``tests/integration/test_local_programs.py`` run them. No program calls ``advance``. A program
+that takes ``call`` runs once for each of the three ways to call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from tests.integration.samples import PATHS, Call, Journal
+
+#: A time that a program waits out, and one that it never reaches.
+SHORT_S, LONG_S = 0.02, 60.0
+#: The second ensemble of the programs that need two.
+OTHER = "other-for-programs"
+
+PROGRAMS: list[Any] = []
+
+
+def gives(expected: Any) -> Callable[[Callable[..., Any]], None]:
+    def add(program: Callable[..., Any]) -> None:
+        name = program.__name__
+        if inspect.signature(program).parameters:
+            PROGRAMS.extend(pytest.param(partial(program, way), expected, id=f"{name}-{way.__name__}") for way in PATHS)
+        else:
+            PROGRAMS.append(pytest.param(program, expected, id=name))
+
+    return add
+
+
+def outcome(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Return the result of a function, or the name of its error."""
+    try:
+        return function(*args, **kwargs)
+    except Exception as error:
+        return type(getattr(error, "cause", error)).__name__
+
+
+def enter(block: Any) -> Any:
+    with block as entered:
+        return entered
+
+
+async def enter_async(block: Any) -> Any:
+    async with block as entered:
+        return entered
+
+
+def held(cls: Any, *args: Any) -> Any:
+    lock = cls.remote(*args)
+    lock.acquire()
+    return lock
+
+
+class Oven:
+    def __init__(self) -> None:
+        self.heat = 0
+
+    def switch_on(self) -> None:
+        self.heat += 1
+        if self.heat < 3:
+            concoord.call_later(SHORT_S / 2, self.switch_on)
+
+    @concoord.when(lambda self: self.heat == 3)
+    def when_hot(self) -> int:
+        return self.heat
+
+
+# Waits that only the clock can end.
+
+
+@gives(["Empty", "Empty", False, False, "BrokenBarrierError", "CallTimeout"])
+def timeouts_end(call: Call) -> Any:
+    methods = (
+        concoord.WorkQueue.remote().receive,
+        concoord.Queue.remote().get,
+        concoord.Event.remote().wait,
+        concoord.Semaphore.remote(0).acquire,
+        concoord.Barrier.remote(2).wait,
+    )
+    limited = concoord.Event.remote().wait.options(timeout=SHORT_S)
+    return [*(outcome(call, method, timeout=SHORT_S) for method in methods), outcome(call, limited)]
+
+
+@gives(("late", 3))
+def delays_and_timers_end_waits_without_a_timeout(call: Call) -> Any:
+    jobs, oven = concoord.WorkQueue.remote(), concoord.replicated(Oven).remote()
+    jobs.put("late", delay=SHORT_S)
+    item = call(jobs.receive).item
+    oven.switch_on()
+    return item, call(oven.when_hot)
+
+
+@gives(([True] * 2, (2, 0), [True] * 3, [True] * 2, True))
+def a_rate_limiter_is_waited_for_in_every_way() -> Any:
+    async def gather() -> Any:
+        return await asyncio.gather(acquire.aio(), acquire.remote(), asyncio.wrap_future(acquire.remote().future()))
+
+    acquire = concoord.RateLimiter.remote(rate=1 / SHORT_S, burst=1).acquire
+    got = ray.get([acquire.remote(), acquire.remote()])
+    ready, rest = ray.wait([acquire.remote(), acquire.remote()], num_returns=2)
+    gathered = asyncio.run(gather())
+    with ThreadPoolExecutor() as threads:
+        of_threads = list(threads.map(lambda _: acquire(), range(2)))
+    return got, (len(ready), len(rest)), gathered, of_threads, acquire.remote().future().result()
+
+
+@gives(False)
+def a_ref_is_polled_by_waits_that_are_shorter_than_its_timeout() -> Any:
+    ref = concoord.Event.remote().wait.remote(3 * SHORT_S)
+    while not ray.wait([ref], timeout=SHORT_S / 2)[0]:
+        pass
+    return ray.get(ref)
+
+
+@gives((1, False))
+def refs_that_wait_are_arguments(call: Call) -> Any:
+    never, timeouts = concoord.Event.remote(), concoord.Queue.remote()
+    count = call(Journal.remote().add, never.wait.remote(SHORT_S))
+    timeout = timeouts.get.remote()
+    timeouts.put(SHORT_S)
+    return count, call(never.wait, timeout)
+
+
+@gives(["CallTimeout", "CallTimeout", "Empty", "Empty", False])
+def blocks_time_out() -> Any:
+    permits, jobs, condition = held(concoord.Semaphore), concoord.WorkQueue.remote(), concoord.Condition.remote()
+    seen = []
+    for block in (permits.holding(timeout=SHORT_S), jobs.processing(timeout=SHORT_S)):
+        seen += [outcome(enter, block), outcome(asyncio.run, enter_async(block))]
+    with condition:
+        return [*seen, condition.wait_for(lambda: False, SHORT_S)]
+
+
+@gives((["a", "a"], "CallTimeout", "CallTimeout"))
+def a_watch_sees_an_entry_expire_and_times_out() -> Any:
+    async def next_change() -> Any:
+        return await anext(impatient)
+
+    cache = concoord.Map[str, int].remote()
+    changes = cache.watch()
+    cache.set("a", 1, ttl=SHORT_S)
+    keys, impatient = [next(changes).key, next(changes).key], cache.watch(timeout=SHORT_S)
+    return keys, outcome(next, impatient), outcome(asyncio.run, next_change())
+
+
+@gives(False)
+def a_timeout_ends_while_another_thread_keeps_calling() -> Any:
+    def count() -> None:
+        while not waiting.done():
+            counter.increment()
+
+    counter = concoord.Counter.remote()
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(concoord.Event.remote().wait, SHORT_S)
+        count()
+    return waiting.result()
+
+
+@gives("item")
+def a_slow_thread_ends_a_wait_before_its_timeout(call: Call) -> Any:
+    items = concoord.Queue.remote()
+    threading.Timer(2 * SHORT_S, items.put, ["item"]).start()
+    return call(items.get, timeout=LONG_S / 2)
+
+
+@gives("item")
+def a_slow_coroutine_ends_a_wait_before_its_timeout() -> Any:
+    async def put_late() -> None:
+        await asyncio.sleep(2 * SHORT_S)
+        await items.put.aio("item")
+
+    async def both() -> Any:
+        return await asyncio.gather(items.get.aio(timeout=LONG_S), put_late())
+
+    items = concoord.Queue.remote()
+    return asyncio.run(both())[0]
+
+
+# Refs.
+
+
+@gives(([1], "ValueError", "Empty", "GetTimeoutError"))
+def refs_are_read_as_rays_are() -> Any:
+    copied, items = Journal.remote(1).all.remote(), concoord.Queue.remote()
+    ray.get(copied).append("only in this copy")
+    endless = items.get.remote()
+    failed = outcome(ray.get, [endless, items.get_nowait.remote()], timeout=LONG_S)
+    return ray.get(copied), outcome(ray.wait, [copied, copied]), failed, outcome(ray.get, endless, timeout=SHORT_S)
+
+
+# Ensembles.
+
+
+@gives(((1, 2), "NoSuchObject", 60.0, "ValueError", 1))
+def two_ensembles_have_their_own_names_settings_and_ends() -> Any:
+    name, other = "equal-name", concoord.init(OTHER, replicas=1, acceptors=1, idempotency_ttl_s=60, timeout_s=90)
+    here = concoord.Counter.options(name=name).remote(1)
+    try:
+        there = concoord.Counter.options(name=name, ensemble=OTHER, get_if_exists=True).remote(2)
+        values = concoord.get(name).getvalue(), concoord.get(name, ensemble=OTHER).getvalue()
+        concoord.Counter.options(name="only-there", ensemble=OTHER).remote()
+        seen = values, outcome(concoord.get, "only-there"), other.config.idempotency_ttl_s
+        crossing = outcome(Journal.remote().add, there)
+        other.shutdown()
+        with pytest.raises(concoord.ConcoordError):
+            there.getvalue()
+        return *seen, crossing, here.getvalue()
+    finally:
+        concoord.shutdown(OTHER)
+        concoord.delete(here)
