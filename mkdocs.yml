@@ -36,6 +36,7 @@ nav:
       - docs/objects.md
       - docs/from-ray.md
       - docs/locks.md
+      - docs/keys.md
       - docs/work-queues.md
       - docs/time-and-watching.md
       - docs/retried-tasks.md

@@ -92,6 +92,7 @@ from concoord_ray.runtime.methods import takes as takes
 from concoord_ray.runtime.methods import when as when
 from concoord_ray.runtime.timer import Timer as Timer
 from concoord_ray.runtime.timer import call_later as call_later
+from concoord_ray.runtime.typed import Family as Family
 from concoord_ray.runtime.typed import Typed as Typed
 from concoord_ray.runtime.typed import method as method
 

@@ -46,7 +46,7 @@ from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
-from concoord_ray.pickling.values import encode, encode_arguments, encode_class
+from concoord_ray.pickling.values import encode, encode_arguments, encode_class, family_keys
 from concoord_ray.pickling.versions import (
     PYTHON,
     OtherPython,
@@ -74,7 +74,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
-from concoord_ray.runtime.typed import Options, Typed
+from concoord_ray.runtime.typed import Family, Options, Typed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -135,14 +135,31 @@ class ReplicatedClass(Generic[P, H_co]):
         Raises what the constructor raised, and ``ObjectExists`` if the name is taken. Retried automatically when the
         leader changes; the object is created once.
         """
+        return self._create(args, kwargs, is_family=False)
+
+    def keyed(self, /, *args: P.args, **kwargs: P.kwargs) -> Family[H_co]:
+        """Return the family with this class's ``name``, which has one object for each key; create it if it is missing.
+
+        ``family[key]`` makes no call, and gives an ordinary handle. A key is a string or an integer. The first call of
+        a key creates its object, with a copy of these arguments. A lock, semaphore or rate limiter is dropped whenever
+        it is as new again, which no caller can notice. Other objects stay until they, or their family, are deleted.
+
+        Raises ConfigurationError if there is no ``name``, ObjectExists if something else has that name, and TypeError
+        if the constructor does not take these arguments. Safe to repeat, in any process, like ``get_if_exists=True``.
+        """
+        if self._name is None:
+            raise ConfigurationError(f"keyed() needs a name: {self._cls.__name__}.options(name=...).keyed(...).")
+        return cast("Family[H_co]", self.options(get_if_exists=True)._create(args, kwargs, is_family=True))
+
+    def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
         attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
         given = resolved(args, kwargs)
-        creation = self._creation(*given)
+        creation = self._creation(*given, is_family=is_family)
         _warn_of_libraries(attachment, self._cls)
         info: ObjectInfo = attachment.client.call(creation)
         handle = self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
         if (module := module_handles.being_imported()) is not None:
-            again = partial(self.options(get_if_exists=self._name is not None).remote, *given[0], **given[1])
+            again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
             module_handles.remember(
                 cast("Any", handle), module, again, names_ensemble=bool(self.chosen.get("ensemble"))
             )
@@ -168,8 +185,10 @@ class ReplicatedClass(Generic[P, H_co]):
             lifeline = Lifeline.of_creator(info.object_id, attachment.client)
         return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
 
-    def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Create:
+    def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool = False) -> Create:
         described = _encoded_class(self._cls)
+        used: list[Any] = []
+        encoded = encode_arguments(args, kwargs, used)
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -177,11 +196,13 @@ class ReplicatedClass(Generic[P, H_co]):
             class_name=self._cls.__name__,
             cls=described.encoded,
             methods=described.methods,
-            args=encode_arguments(args, kwargs),
+            args=encoded,
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
             given=_argument_texts(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
             about=described.about,
+            is_family=is_family,
+            family_keys=family_keys(used),
         )
 
 
@@ -245,7 +266,7 @@ def _location(cls: type) -> str:
 
 
 class _Attribute(OnClass):
-    """One of the attributes ``remote``, ``options``, ``aio`` and ``__wrapped__`` of a decorated class."""
+    """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
 
     def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
         super().__init__(cls, name)
@@ -463,7 +484,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
                 setattr(decorated, attribute, replicable(member))
-        for attribute in ("remote", "options", "aio", "__wrapped__"):
+        for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
             setattr(decorated, attribute, _Attribute(decorated, attribute, options))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
@@ -479,7 +500,7 @@ def _check(cls: type, determinism: Determinism) -> None:
 
 
 def upgrade(
-    name_or_handle: str | Handle[Any] | Typed,
+    name_or_handle: str | Handle[Any] | Typed | Family[Any],
     cls: Any,
     migrate: Callable[[Any], object] | None = None,
     *,
@@ -493,6 +514,8 @@ def upgrade(
     ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
     this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
     kept for the quarantined object (see ``resume``), they are executed with the new class.
+
+    A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
 
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
@@ -516,9 +539,11 @@ def upgrade(
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
     handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
+    if handle.concoord_info().subscript:
+        raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
-    command = Upgrade(handle.concoord_reference()[1], cls.__name__, encoded, methods, about, pickled, others, force)
+    command = Upgrade(handle.concoord_info().object_id, cls.__name__, encoded, methods, about, pickled, others, force)
     info = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_attachment().client, info)
     handle.concoord_update(info)

@@ -51,7 +51,7 @@ from concoord_ray.cluster.records import NameRecord, Phase, Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, variable_of, with_environment
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import (
     Delete,
@@ -76,7 +76,7 @@ from concoord_ray.protocol.reports import (
 )
 from concoord_ray.ray_private import is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
-from concoord_ray.runtime.typed import Typed
+from concoord_ray.runtime.typed import Family, Typed
 
 logger = logging.getLogger(__name__)
 
@@ -543,21 +543,46 @@ def _positive(number: Any) -> int:
     return number
 
 
+def _present_id(handle: Handle[Any]) -> int | None:
+    """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
+    info, client = handle.concoord_info(), handle.concoord_attachment().client
+    if not info.subscript:
+        return info.object_id
+    client.call(Lookup("", info.family), readonly=True)  # Raises NoSuchObject if the family was deleted.
+    with contextlib.suppress(NoSuchObject):
+        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True)
+        return found.object_id if found.family == info.family else None
+    return None
+
+
 def delete(
-    target: str | Handle[Any] | Typed, *, force: bool = False, namespace: str | None = None, ensemble: str | None = None
+    target: str | Handle[Any] | Typed | Family[Any],
+    *,
+    force: bool = False,
+    namespace: str | None = None,
+    ensemble: str | None = None,
 ) -> None:
     """Delete an object, given by name or handle. Waiting and later calls to it fail with NoSuchObject.
 
     Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
     same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
     GrantLost. Raises NoSuchObject if there is no such object.
+
+    A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
+    new object, and it is no error if the key had none.
     """
     handle = handle_of(target, ensemble, namespace)
-    handle.concoord_attachment().client.call(Delete(handle.concoord_reference()[1], bool(force)))
+    if (object_id := _present_id(handle)) is None:
+        return
+    try:
+        handle.concoord_attachment().client.call(Delete(object_id, bool(force)))
+    except NoSuchObject:
+        if not handle.concoord_info().subscript:  # Otherwise the key's object has gone meanwhile.
+            raise
 
 
 def resume(
-    target: str | Handle[Any] | Typed, *, discard_calls: bool = False, ensemble: str | None = None
+    target: str | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
 ) -> Handle[Any]:
     """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
 
@@ -571,7 +596,9 @@ def resume(
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
     handle = handle_of(target, ensemble)
-    client, object_id = handle.concoord_attachment().client, handle.concoord_reference()[1]
+    client, object_id = handle.concoord_attachment().client, _present_id(handle)
+    if object_id is None:
+        return handle
     if discard_calls and (count := client.call(DiscardCalls(object_id))):
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
     client.call(Resume(object_id))

@@ -15,6 +15,7 @@ from inspect import Signature
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
 
 import ray
+from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
@@ -29,9 +30,10 @@ from concoord_ray.cluster.attachment import Attachment, attachment_to, attachmen
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
-from concoord_ray.pickling.values import Placeholder, Reference
+from concoord_ray.pickling.values import Placeholder, Reference, family_keys
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.families import FamilyKey, keyed_name, subscript_of
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
@@ -68,7 +70,17 @@ class Method(Generic[P, R]):
     class, also in processes without that class.
     """
 
-    __slots__ = ("_flags", "_handle", "_is_readonly", "_key", "_name", "_object_id", "_owner", "_timeout_s")
+    __slots__ = (
+        "_family_keys",
+        "_flags",
+        "_handle",
+        "_is_readonly",
+        "_key",
+        "_name",
+        "_object_id",
+        "_owner",
+        "_timeout_s",
+    )
     __doc__ = _Doc(__doc__)
 
     def __init__(
@@ -81,7 +93,9 @@ class Method(Generic[P, R]):
         key: str | None = None,
     ) -> None:
         self._handle = handle
-        self._object_id = handle.concoord_reference()[1]
+        info = handle.concoord_info()
+        self._object_id = info.family or info.object_id
+        self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.subscript),) if info.subscript else ()
         self._name = name
         self._flags = flags
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
@@ -220,8 +234,9 @@ class Method(Generic[P, R]):
         if values:
             args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(values)}, args, kwargs)
         attachment = self._handle.concoord_attachment()
-        used: list[Any] = [self._handle]
+        used: list[Any] = []
         command = self._command(attachment.client, args, kwargs, used)
+        used.append(self._handle)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False)
         if values and self._key is not None:
@@ -258,11 +273,11 @@ class Method(Generic[P, R]):
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
+        used = [] if used is None else used
         encoded = sent_arguments(self._flags, args, kwargs, used)
-        if self._key is None:
-            return Call(self._object_id, self._name, owner, encoded)
-        key = call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
-        return Call(self._object_id, self._name, owner, encoded, (), key)
+        key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
+        needed = family_keys(used, self._family_keys) if used else self._family_keys
+        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed)
 
 
 class _GivingBack(Method[P, R]):
@@ -321,6 +336,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
         def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
             """Create a handle whose class has the object's operators."""
+            if info.is_family:
+                return super().__new__(_FamilyHandle)
             operators = _OPERATORS.intersection(info.methods)
             return super().__new__(_with_operators(operators) if operators else cls)
 
@@ -364,7 +381,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
                 client = self.concoord_attachment().client
-                self.concoord_update(client.call(Lookup("", self._info.object_id), readonly=True))
+                now = client.call(Lookup("", self._info.family or self._info.object_id), readonly=True)
+                self.concoord_update(_for_key(now, self._info.subscript) if self._info.subscript else now)
             except (ConfigurationError, NoSuchObject) as error:
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
@@ -400,8 +418,9 @@ class Handle(ObjectManager, Reference, Generic[T]):
     # Used only by the package.
 
     @override
-    def concoord_reference(self) -> tuple[str, int]:
-        return self._ensemble, self._info.object_id
+    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
+        info = self._info
+        return self._ensemble, (info.family, info.subscript) if info.subscript else info.object_id
 
     @override
     def concoord_info(self) -> ObjectInfo:
@@ -457,6 +476,34 @@ class Handle(ObjectManager, Reference, Generic[T]):
         if self._lifeline is not None:
             self._lifeline.hold(attachment.client)
         return attachment
+
+
+class _FamilyHandle(Handle[Any]):
+    """The handle of a family. To type checkers it is a ``Family``."""
+
+    __iter__ = None  # Otherwise ``for`` and ``in`` would try the keys 0, 1, 2 and so on for ever.
+
+    def __repr__(self) -> str:
+        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {self._ensemble_name!r}>"
+
+    def __getitem__(self, key: str | int) -> Handle[Any]:
+        """Return the handle for a key, without a call."""
+        return Handle(self._ensemble_name, self._ensemble, _for_key(self._info, subscript_of(key)))
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")
+
+    def __dir__(self) -> list[str]:
+        return list(object.__dir__(self))
+
+    @override
+    def concoord_taking(self) -> NoReturn:
+        raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
+
+
+def _for_key(family: ObjectInfo, subscript: str) -> ObjectInfo:
+    """Describe the object for a key. Its handle never uses an id: the key may get another object at any time."""
+    return replace(family, name=keyed_name(family.name, subscript), subscript=subscript)
 
 
 #: The names of known ensembles by id.

@@ -234,6 +234,8 @@ def restore(
     The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
     replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
 
+    A family is copied with all its keys. A copy called ``accounts[17]`` becomes the object for that key.
+
     Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
     Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
     stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if the copy is larger than
@@ -269,7 +271,8 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
         similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
-    members = machine.objects.group_of(info.object_id)
+    groups = dict.fromkeys(record.group for record in machine.objects.with_keyed(info.object_id))
+    members = {object_id for group in groups for object_id in group.objects}
     if case := next((each for each in machine.quarantined if each.object_id in members), None):
         raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
     command, most_bytes = machine.reinstatement(info, to, plan.ensemble), plan.config.max_payload_bytes

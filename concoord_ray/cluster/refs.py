@@ -38,7 +38,7 @@ from concoord_ray.cluster.attachment import Attachment
 from concoord_ray.cluster.lifelines import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.values import encode
+from concoord_ray.pickling.values import encode, family_keys
 from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
@@ -219,7 +219,9 @@ def _begin_with_values(
             cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
             client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))
         else:
-            command = call.command = msgspec.structs.replace(cast("Call", call.command), values=values, key=key)
+            command = cast("Call", call.command)
+            needed = family_keys(handles, command.family_keys)
+            command = call.command = msgspec.structs.replace(command, values=values, key=key, family_keys=needed)
             if IN_TASK in command.owner:  # The task may have ended while there was no session to report that to.
                 client.tracker.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
             client.on_loop(client.tracker.begin, call)

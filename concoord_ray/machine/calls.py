@@ -54,7 +54,7 @@ from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
-from concoord_ray.store.keys import WaitingKey
+from concoord_ray.store.keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
@@ -120,6 +120,8 @@ class Calls(Host):
         self.draws: dict[int, int] = {}
         #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``KeyedCalls`` sets it.
         self.keep_keyed: Callable[[WaitingKey, Answer], None]
+        #: The objects that may have become as new in this slot: keys that were called, and those whose hooks have run.
+        self.touched: dict[int, None] = {}
         self._config = config
         #: An answer below this size skips the size checks of ``_bounded``.
         self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
@@ -165,6 +167,14 @@ class Calls(Host):
             told = refuse(_CANCELLED)
             self.applied.replies.append(Reply(session.id, seq, told.outcome, told.payload))
         return True
+
+    def use_key(self, used: UsedKey) -> None:
+        """Store an idempotency key. It keeps its object from being dropped, so look at that again when it expires."""
+        self.state.keys.add(used)
+        if self.state.objects.new_of(used.object_id) is not None:
+            reminder = Primitive()  # Its alarm does nothing but add the object to ``touched``.
+            reminder.object_id = used.object_id
+            self.alarm(reminder, self._config.idempotency_ttl_s)
 
     def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
         """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
@@ -408,6 +418,7 @@ class Calls(Host):
         A hook may run user code, so this also sets the executor's marker to blame the primitive's object for any fault.
         """
         mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
+        self.touched[primitive.object_id] = None
         return self.state.objects.group(primitive.object_id) is not None
 
     def unpark(self, session: Session, seq: int) -> WaitingKey | None:
@@ -455,6 +466,7 @@ class Calls(Host):
 
     def _time_out(self, waiter: Waiter) -> None:
         mark(waiter.object_id, f"the timeout of {waiter.method}")
+        self.touched[waiter.object_id] = None
         waiter.queue.remove(waiter)
         self.state.waiting_keys.pop(waiter.session, waiter.seq)  # The hook may wake another call with the same key.
         result = waiter.primitive._timed_out(waiter)

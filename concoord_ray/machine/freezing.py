@@ -125,6 +125,7 @@ def thaw(calls: Calls, object_id: int) -> None:
     """
     objects = calls.state.objects
     group = objects.group(object_id)
+    calls.touched.update(dict.fromkeys((object_id, *(each.info.object_id for each in objects.with_keyed(object_id)))))
     if group is not None and group.frozen is not None:
         mark(object_id, "__setstate__")
         objects.load(group)
@@ -179,7 +180,7 @@ def _uses_key(calls: Calls, call: Call) -> bool:
     is_new = state.keys.find(call.object_id, key.text) is None
     if is_new:
         none = value(None)
-        state.keys.add(
+        calls.use_key(
             UsedKey(call.object_id, key.text, call.method, key.fingerprint, state.time_ns, none.outcome, none.payload)
         )
     return is_new

@@ -54,7 +54,7 @@ class KeyedCalls:
         info = state.objects.info(command.object_id)
         flags = None if info is None else info.methods.get(command.method)
         if flags is None:  # There is no such object, or no such method, and the answer says so.
-            return self._read(session, seq, command)
+            return self.read(session, seq, command)
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
             return refuse(error)
         n_keys = len(state.keys) + len(state.waiting_keys)
@@ -69,7 +69,7 @@ class KeyedCalls:
             return value(None)
         is_undoable = bool(flags & MethodFlag.UNDOABLE)
         if flags & MethodFlag.READONLY:
-            answer = self._read(session, seq, command)
+            answer = self.read(session, seq, command)
         elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
             answer = executed
         else:
@@ -98,7 +98,7 @@ class KeyedCalls:
         fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
         call = command.object_id, key.text, command.method, key.fingerprint
         used = UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None)
-        state.keys.add(used)
+        self._calls.use_key(used)
         state.keys.trim_results(config.max_idempotency_bytes)
         # These calls leave without the hook ``_gone``. Their primitive is serving its waiters, and goes on doing so.
         for other in state.waiting_keys.find(command.object_id, key.text):
@@ -126,7 +126,7 @@ class KeyedCalls:
             return refuse(ResultTooLarge(text))
         return Answer(used.outcome, used.payload)
 
-    def _read(self, session: Session, seq: int, command: Call) -> Answer:
+    def read(self, session: Session, seq: int, command: Call) -> Answer:
         """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result."""
         objects = self._calls.state.objects
         context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)

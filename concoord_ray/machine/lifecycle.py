@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectExists, ObjectHeld, Overloaded, ProtocolViolation
 from concoord_ray.machine import snapshot
@@ -26,12 +28,13 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     Verdict,
 )
-from concoord_ray.protocol.marker import mark
-from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.protocol.families import split_name
+from concoord_ray.protocol.marker import MARKER, mark
+from concoord_ray.runtime.context import CallContext, Primitive, entered
 from concoord_ray.store.groups import Record, owner_of
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import no_such_id, raised, refuse, value
-from concoord_ray.store.upgrade import is_known
+from concoord_ray.store.upgrade import is_needed
 
 
 class Lifecycle:
@@ -71,55 +74,57 @@ class Lifecycle:
         return value(None)
 
     def upgrade(self, command: Upgrade) -> Answer:
-        """Give an object another class, and end its quarantine if it has one.
-
-        An upgrade to a version that the object has, or has had, does nothing. There is one exception: an upgrade to the
-        present version runs if the object's group has code for another version of Python, because the command brings
-        new copies of those classes.
-        """
-        record = self._calls.state.objects.record(command.object_id)
-        if record is None:
+        """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
+        records = self._calls.state.objects.with_keyed(command.object_id)
+        if not records:
             return no_such_id(command.object_id)
-        is_present = command.about.class_id == record.info.about.class_id
-        if is_known(record, command) and (not is_present or all(code.is_runnable for code in record.group.codes)):
-            return value(record.info)
-        if (error := self._quarantines.upgrade(record, command)) is not None:
+        # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
+        with MARKER.blaming(records[0].info.family):
+            error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
+        if error is not None:
             return self._calls.note_error(command.object_id, "the upgrade", error)
         return value(self._calls.state.objects.info(command.object_id))
 
     def reinstate(self, command: Reinstate) -> Answer:
         """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
         state = self._calls.state
-        if state.objects.find(command.name) is not None:
-            return refuse(ObjectExists(f"An object called {command.name!r} exists. Delete it, or give another as to=."))
-        if len(state.objects) >= self._config.max_objects:
-            return self._too_many()
         try:
-            group = snapshot.imported(command.group, state.objects.next_id, {command.object_id: command.name})
+            groups = snapshot.imported(command.group, state.objects.next_id, command.object_id, command.name)
         except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
             return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
-        if command.clocks is not None and group.frozen is not None:
-            time_ns, expiry_time_ns = command.clocks
-            group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
-        state.objects.add_group(group)
-        state.note_holders([group])
-        (info,) = (record.info for record in group.objects.values() if record.info.name)
-        for object_id in group.objects:
-            if object_id != info.object_id:
-                state.keepers.begin_unkept(object_id)
+        records = [record for group in groups for record in group.objects.values()]
+        by_name = {record.info.name: record for record in records if record.info.name is not None}
+        if (taken := next(filter(state.objects.find, by_name), None)) is not None:
+            return refuse(ObjectExists(f"An object called {taken!r} exists. Delete it, or give another as to=."))
+        if (refusal := self.no_room(len(by_name))) is not None:
+            return refusal
+        for group in groups:
+            if command.clocks is not None and group.frozen is not None:
+                time_ns, expiry_time_ns = command.clocks
+                group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
+            state.objects.add_group(group)
+        state.note_holders(groups)
+        copy, (family_name, subscript) = by_name[command.name], split_name(command.name)
+        if (family := state.objects.find(family_name)) is not None and family.is_family and not copy.info.is_family:
+            copy.info = replace(copy.info, family=family.object_id, subscript=subscript)
+        for record in records:
+            if record.info.name is None:
+                state.keepers.begin_unkept(record.info.object_id)
         cause = "has copied it from an earlier state, and it is not loaded yet"
-        self._quarantines.begin(Verdict((info.object_id,), "restore()", cause, kind=FaultKind.UNPICKLING))
-        return value(info)
+        object_ids = tuple(record.info.object_id for record in by_name.values())
+        self._quarantines.begin(Verdict(object_ids, "restore()", cause, kind=FaultKind.UNPICKLING))
+        return value(copy.info)
 
     def delete(self, command: Delete) -> Answer:
-        """Delete an object, and the nameless objects that only it referred to."""
+        """Delete an object, and the nameless objects that only it referred to. A family goes with its keys."""
         advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
         if not command.force and (held := self._if_held(command.object_id, advice)):
             return held
-        if not self._delete((command.object_id,)):
+        object_ids = [each.info.object_id for each in self._calls.state.objects.with_keyed(command.object_id)]
+        if not self._delete(object_ids):
             text = f"The object with id {command.object_id} does not exist, or was deleted already."
             return refuse(NoSuchObject(text))
-        self._collect((command.object_id,))
+        self._collect(object_ids)
         return value(None)
 
     def keep(self, command: Keep) -> None:
@@ -144,33 +149,44 @@ class Lifecycle:
         existing = None if command.name is None else objects.find(command.name)
         if existing is not None:
             return self._answer_for_existing(existing, command)
-        if len(objects) >= self._config.max_objects:
-            return self._too_many()
+        if (refusal := self.no_room()) is not None:
+            return refusal
         context = CallContext(calls, session.id, seq, command.owner, 0)
         answer = objects.create(context, command)
-        waiter = session.parked.get(seq)
+        error = self.after_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
+        if error is None and command.name is None:
+            calls.state.keepers.begin(session.id, context.object_id)
+        return error or answer
+
+    def after_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
+        """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
+        calls = self._calls
+        waiter = session.parked.get(context.seq)
         if waiter is not None:
             calls.withdraw((waiter,))
-            objects.delete(context.object_id)
+            calls.state.objects.delete(context.object_id)
             calls.cancel_timers_of(context.object_id)
             return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
-        if answer.outcome is not Outcome.VALUE:
+        if error is not None:
             calls.cancel_timers_of(context.object_id)
             self._collect((context.object_id,))
-        elif command.name is None:
-            calls.state.keepers.begin(session.id, context.object_id)
-        return answer
+        return error
 
     def _if_held(self, object_id: int, advice: str) -> Answer | None:
-        """Return a refusal if somebody holds a grant of the object, and None otherwise."""
-        record = self._calls.state.objects.record(object_id)
-        if record is None or (holder := next(self._holders(record), None)) is None:
-            return None
-        text = f"{named(record.info)} is held by {self._calls.describe(holder)}, so nothing was changed. {advice}."
-        return refuse(ObjectHeld(text))
+        """Return a refusal if somebody holds a grant of the object or of one of its keys, and None otherwise."""
+        state = self._calls.state
+        in_use: dict[int, list[Primitive]] = {}
+        for held in (held for session in state.sessions.values() for held in session.holdings.values()):
+            for primitive in held:
+                in_use.setdefault(primitive.object_id, []).append(primitive)
+        for record in state.objects.with_keyed(object_id):
+            for holder in self._holders(record, in_use.get(record.info.object_id, [])):
+                text = f"{named(record.info)} is held by {self._calls.describe(holder)}, so nothing was changed."
+                return refuse(ObjectHeld(f"{text} {advice}."))
+        return None
 
-    def _holders(self, record: Record) -> Iterator[int]:
-        """Yield the session of each holder of a grant of an object."""
+    def _holders(self, record: Record, primitives: list[Primitive]) -> Iterator[int]:
+        """Yield the session of each holder of a grant of an object. Sessions hold these ``primitives`` of it."""
         sessions, object_id, frozen = self._calls.state.sessions, record.info.object_id, record.group.frozen
         if frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
             for scope, primitive in () if frozen.new_ids else frozen.holdings:
@@ -178,18 +194,22 @@ class Lifecycle:
                 if owner_of(primitive) == object_id and session is not None and scope.task not in session.ended_tasks:
                     yield session.id
             return
-        in_use = (each for session in sessions.values() for held in session.holdings.values() for each in held)
-        primitives = [each for each in in_use if each.object_id == object_id]
         if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
             primitives.append(record.instance)
         yield from (held.owner.session for each in primitives for held in each._held()[1])
 
-    def _too_many(self) -> Answer:
+    def no_room(self, more: int = 1) -> Answer | None:
+        """Return a refusal if so many new objects would exceed ``max_objects``, else None."""
         count, limit = len(self._calls.state.objects), self._config.max_objects
+        if count + more <= limit:
+            return None
         text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
         return refuse(Overloaded(f"{text} Delete some with concoord.delete(...)."))
 
     def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
+        if existing.is_family != command.is_family:
+            what = "a family, made by keyed()" if existing.is_family else "one object, not a family"
+            return refuse(ObjectExists(f"{command.name!r} exists, and is {what}. Use another name."))
         if not command.get_if_exists:
             text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
             return refuse(ObjectExists(text))
@@ -198,15 +218,49 @@ class Lifecycle:
             return refuse(ObjectExists(text))
         return value(existing)
 
-    def _collect(self, object_ids: Iterable[int]) -> None:
+    def drop_as_new(self) -> None:
+        """Delete the objects for keys that have become as new in this slot, unless other objects refer to them."""
+        calls = self._calls
+        objects, touched, calls.touched = calls.state.objects, calls.touched, {}
+        for object_id in touched:
+            record = objects.record(object_id)
+            if record is None or not record.info.subscript:
+                continue
+            if len(record.group.objects) > 1:
+                self._collect((object_id,), lost=0)
+            elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
+                calls.state.reply_digests.pass_to_family(record.info)
+                objects.delete(object_id)
+        calls.touched.clear()
+
+    def _is_as_new(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, and the key's next call may as well get a new one."""
+        state = self._calls.state
+        new = state.objects.new_of(object_id)
+        # A call that waits for a guard in the same group may have the key among its arguments.
+        if new is None or object_id in state.n_parked_in or state.objects.may_be_ready(object_id):
+            return False
+        if state.keys.has_any(object_id):
+            state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
+        mark(object_id, f"{type(new).__name__}._is_as_new", FaultKind.HOOK)
+        with entered(self._calls.own_context()):
+            return not state.keys.has_any(object_id) and bool(state.objects[object_id].instance._is_as_new(new))
+
+    def _is_kept(self, object_id: int) -> bool:
+        return self._calls.state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
+
+    def _collect(self, object_ids: Iterable[int], lost: int = 1) -> None:
         """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted."""
         state = self._calls.state
         garbage: dict[int, None] = {}
         for object_id in object_ids:
             group = state.objects.group(object_id)
             if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
-                found = state.objects.garbage(self._calls.own_context(), group, state.keepers.is_kept)
+                found = state.objects.garbage(self._calls.own_context(), group, self._is_kept, lost)
                 garbage.update(dict.fromkeys(found))
+        for info in (state.objects[each].info for each in garbage):
+            if info.subscript:
+                state.reply_digests.pass_to_family(info)
         self._delete(garbage)
 
     def _delete(self, object_ids: Collection[int]) -> bool:

@@ -29,6 +29,7 @@ from concoord_ray.machine.freezing import adopt, freeze, is_frozen, is_suspended
 from concoord_ray.machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     Batch,
@@ -48,6 +49,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
     has_raised,
 )
+from concoord_ray.protocol.families import split_name
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.introspection import summary_of
@@ -98,7 +100,7 @@ class Quarantines:
         self._calls = calls
         self._new_scratch = new_scratch
         #: ``enforce`` sets these for the next entry. ``_refusal`` is the entry's answer if a verdict refuses the entry.
-        #: ``_creation_at_fault`` is the verdict if the entry is a ``Create`` whose new object the verdict blames.
+        #: ``_creation_at_fault`` is the verdict if it blames an object that the entry is about to create.
         self._refusal: Answer | None = None
         self._creation_at_fault: Verdict | None = None
 
@@ -190,9 +192,12 @@ class Quarantines:
         objects = self._objects
         for verdict in sorted(verdicts, key=_costs_group, reverse=True):
             command = None if entry is None else _command_of(entry)
+            if type(command) is Call:
+                command = replace(command, object_id=objects.target_of(command))
             is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(verdict.objects[0])
             may_refuse = is_own and self._refusal is None and not verdict.keeps_calls
-            if isinstance(command, Create) and verdict.objects == (objects.next_id,):
+            n_ids = len(getattr(command, "family_keys", ())) + isinstance(command, Create)
+            if len(verdict.objects) == 1 and 0 <= verdict.objects[0] - objects.next_id < n_ids:
                 self._creation_at_fault = verdict
             elif may_refuse and (verdict.is_missing_code or type(command) is not Call):
                 self._refusal = _refusal(verdict, command)
@@ -219,7 +224,10 @@ class Quarantines:
             type(command) is Create and objects.find(command.name or "")
         ):
             return None
-        involved = [*_handles_in(command), *([] if isinstance(command, Create) else [command.object_id])]
+        records = [objects.keyed(key) for key in getattr(command, "family_keys", ())]
+        records += objects.with_keyed(command.object_id) if type(command) is Upgrade else ()
+        involved = [*_handles_in(command), *(each.info.object_id for each in records if each is not None)]
+        involved += () if isinstance(command, Create) else (command.object_id,)
         cases = self._state.cases
         kept = [cases[each] for each in involved if each in cases and self._is_recording(cases[each].incident)]
         if verdict is None and not kept:
@@ -234,10 +242,31 @@ class Quarantines:
             keep_release(self._calls, entry.session, entry.seq, command, is_in_incident=True)
         return refuse(_KEPT)
 
+    def intercept_creation(self, family: Record, subscript: str, object_id: int) -> Answer | None:
+        """Return the refusal of a command if a verdict blames the object that it would create for a key, else None.
+
+        If the command has to be kept instead, add that object without running its constructor, and quarantine it
+        together with its family. ``intercept`` then keeps the command.
+        """
+        verdict, case = self._creation_at_fault, self._state.cases.get(family.info.object_id)
+        if verdict is not None and verdict.objects == (object_id,):
+            self._creation_at_fault = None
+            if not verdict.keeps_calls:
+                return _refusal(verdict, None)
+        elif case is not None and self._is_recording(case.incident):
+            verdict = case.verdict
+        else:
+            return None
+        self._objects.add_keyed(object_id, family, subscript).group.data = ChunkedBytes()
+        self._join((family.info.object_id, object_id), verdict)
+        return None
+
     def begin(self, verdict: Verdict) -> None:
-        """Freeze the groups of ``verdict.objects`` for a command such as ``Reinstate``, although nothing has failed."""
-        for object_id in verdict.objects:
-            self._freeze(object_id, verdict)
+        """Freeze the groups of ``verdict.objects`` for a command such as ``Reinstate``, although nothing has failed.
+
+        They are resumed together.
+        """
+        self._join(verdict.objects, verdict)
 
     def _quarantine(self, object_id: int, verdict: Verdict, command: Command | None) -> None:
         """Apply a verdict to one object, which may be deleted. ``command`` is the command of the entry at fault."""
@@ -297,10 +326,14 @@ class Quarantines:
 
         The call may have changed any of them, so they get the same ``QuarantineCase.component`` and resume together.
         """
+        self._join(involved, verdict)
+        self._state.cases[involved[-1]].calls += 1
+
+    def _join(self, involved: Sequence[int], verdict: Verdict) -> None:
+        """Freeze objects, and put them into one component."""
         cases = self._state.cases
         for each in involved:
             self._freeze(each, verdict)
-        cases[involved[-1]].calls += 1
         components = {cases[each].component for each in involved}
         for case in cases.values() if len(components) > 1 else ():
             if case.component in components:
@@ -333,31 +366,37 @@ class Quarantines:
         self._thaw(object_id, self._component(object_id))
         return value(None)
 
-    def upgrade(self, record: Record, command: Upgrade) -> Answer | None:
-        """Give an object another class, replay its kept calls with that class, and end its quarantine.
+    def upgrade(self, records: Sequence[Record], command: Upgrade) -> Answer | None:
+        """Give objects another class, replay their kept calls with that class, and end their quarantine.
 
-        If the upgrade raises, nothing changes and the error is returned. Raises CannotExecute.
+        If the upgrade raises, the error is returned. Nothing has changed then, except that objects of a family may have
+        replayed their kept calls. Raises CannotExecute.
 
         The group may be frozen because another of its objects could not be pickled. After the upgrade that other object
         has None in place of the unpicklable value, so it stays suspended until it is itself upgraded or resumed.
         """
-        object_id, data = command.object_id, record.group.data
-        case = self._state.cases.get(object_id) if record.group.frozen is not None else None
-        if self.has_kept_calls(object_id):
-            error = self._catch_up(object_id, command)
-        elif data is not None and not len(data):  # Other replicas may still have the object in memory.
-            raise _cannot(
-                object_id, FaultKind.REPLAY, "unpickling", f"failed: its data are missing. {record.group.gap}"
-            )
-        else:
-            error = self._objects.upgrade(self._calls.own_context(), record, command)
-        if error is None:
-            self._thaw(object_id, (object_id,))
-            spoilt = None if case is None or case.component == object_id else self._objects.record(case.component)
-            if case is not None and spoilt is not None and case.verdict.method == snapshot.REFUSED:
+        by_id, cases = {record.info.object_id: record for record in records}, self._state.cases
+        quarantined = list(filter(self._is_quarantined, by_id))
+        frozen = [cases[each] for each in quarantined if each in cases and by_id[each].group.frozen is not None]
+        replayed = dict.fromkeys(filter(self.has_kept_calls, quarantined))
+        for each in filter(self.has_kept_calls, replayed):  # One replay covers a whole component.
+            if (error := self._catch_up(each, command)) is not None:
+                return error
+        rest = [self._objects[each] for each in by_id if each not in replayed]
+        for group in (record.group for record in rest):
+            if group.data is not None and not len(group.data):  # Other replicas may still have the object in memory.
+                why = f"failed: its data are missing. {group.gap}"
+                raise _cannot(command.object_id, FaultKind.REPLAY, "unpickling", why)
+        if rest and (error := self._objects.upgrade(self._calls.own_context(), rest, command)) is not None:
+            return error
+        self._calls.touched.update(dict.fromkeys(by_id))
+        self._thaw(command.object_id, quarantined)
+        for case in frozen:
+            spoilt = None if case.component in by_id else self._objects.record(case.component)
+            if spoilt is not None and case.verdict.method == snapshot.REFUSED:
                 self._suspend(spoilt, case.verdict, None)
                 self._calls.applied.quarantined = self.listed()
-        return error
+        return None
 
     def _thaw(self, blamed: int, object_ids: Iterable[int]) -> None:
         for each in object_ids:
@@ -390,7 +429,7 @@ class Quarantines:
             return None
         try:
             with MARKER.blaming(object_id):
-                self._replay(key, component, upgrade)
+                self._replay(object_id, component, upgrade)
         except _UpgradeRaised as failed:
             return failed.answer
         except Exception as error:  # Whatever unpickling raises.
@@ -400,7 +439,8 @@ class Quarantines:
         self.discard_calls(object_id)
         return None
 
-    def _replay(self, key: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> None:
+    def _replay(self, object_id: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> None:
+        key = component[object_id].incident
         incident = self._state.incidents[key]
         verdicts = []
         for verdict in incident.verdicts:
@@ -411,13 +451,14 @@ class Quarantines:
         unreadable = {each for each, case in self._state.cases.items() if case.verdict.kind is FaultKind.UNPICKLING}
         scratch = self._new_scratch(incident.snapshot, unreadable - component.keys())
         replayed = scratch.calls.state
+        replayed.objects.pinned = component
         for each in replayed.unreadable.keys() - component.keys():
             freeze(scratch.calls, each, refuse(_KEPT))
         batches = incident.batches
         to_replay: Iterable[Batch] = batches
         if upgrade is not None:
-            own = (each for each in incident.verdicts if upgrade.object_id in each.objects and each not in verdicts)
-            to_replay = _with_upgrade(scratch.calls, batches, upgrade, next(own, component[upgrade.object_id].verdict))
+            own = (each for each in incident.verdicts if object_id in each.objects and each not in verdicts)
+            to_replay = _with_upgrade(scratch.calls, batches, upgrade, next(own, component[object_id].verdict))
         for index, batch in enumerate(to_replay):
             scratch.apply_batch(replayed.next_slot, batch, verdicts)
             for fault in scratch.take_applied().raised:
@@ -467,11 +508,13 @@ def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fa
     record = objects.record(upgrade.object_id)
     if record is None:
         raise ValueError("its constructor has failed")
-    if (error := objects.upgrade(scratch.own_context(), record, upgrade)) is not None:
+    # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
+    records = [each for each in objects.with_keyed(upgrade.object_id) if each is record or each.group.frozen is None]
+    if (error := objects.upgrade(scratch.own_context(), records, upgrade)) is not None:
         raise _UpgradeRaised(error)
     if isinstance(faulty, (Create, Upgrade)):
         record.history += ((faulty.about.class_id, ""),)
-    for member in record.group.objects:
+    for member in (member for group in dict.fromkeys(each.group for each in records) for member in group.objects):
         state.unreadable.pop(member, None)
     yield from remaining
     if record.info.about.class_id != upgrade.about.class_id:
@@ -530,6 +573,7 @@ def _described(info: ObjectInfo, verdict: Verdict) -> Quarantine:
 def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
     """Return the error that calls of a quarantined object get. ``others`` counts the objects that share its state."""
     target = "handle" if info.name is None else repr(info.name)
+    upgraded = repr(split_name(info.name or "")[0]) if info.subscript else target
     sharing = f" So are the objects that share state with it ({others})." if others else ""
     calls = ""
     if verdict.keeps_calls:
@@ -543,7 +587,7 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
         )
     return Quarantined(
         f"{_described(info, verdict)}{sharing} This call was not executed, or is no longer waiting.{calls} Give it "
-        f"fixed code with concoord.upgrade({target}, NewClass), continue from its last good state with "
+        f"fixed code with concoord.upgrade({upgraded}, NewClass), continue from its last good state with "
         f"concoord.resume({target}), or concoord.delete({target})."
     )
 

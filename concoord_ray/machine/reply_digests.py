@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.digest import digest
-from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.commands import ObjectInfo, Outcome
 from concoord_ray.protocol.results import ReplyDigest
 from concoord_ray.runtime.introspection import type_name
 
@@ -38,6 +38,12 @@ class ReplyDigests(msgspec.Struct, array_like=True):
         if len(running) >= self.limit and key not in running:
             key = "", "", 0
         running[key] = zlib.crc32(reply, running.get(key, 0))
+
+    def pass_to_family(self, info: ObjectInfo) -> None:
+        """Move the digests of a key's object to its family, so that a dropped object leaves nothing in the state."""
+        for method in info.methods:
+            if (digested := self.running.pop((info.class_name, method, info.object_id), None)) is not None:
+                self.add(info.class_name, method, digested.to_bytes(4, "big"), info.family)
 
     def take(self) -> tuple[ReplyDigest, ...]:
         """Return the digests, sorted by class, method and object, and start anew."""

@@ -17,7 +17,7 @@ end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of t
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
@@ -28,6 +28,7 @@ from concoord_ray.machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, FaultKind, ObjectInfo, Verdict, encode_message
+from concoord_ray.protocol.families import keyed_name
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
@@ -66,6 +67,8 @@ class _StoredObject(msgspec.Struct, array_like=True):
     history: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
+    family: int = 0
+    subscript: str = ""
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -98,6 +101,8 @@ class _ExportedGroup(msgspec.Struct, array_like=True):
     interfaces: list[_Interface]
     codes: list[StoredCode]
     data: bytes
+    #: For a family: the other groups of its keys, each with its data.
+    others: list[tuple[_StoredGroup, bytes]] = []
 
 
 _decode_exported = msgspec.msgpack.Decoder(_ExportedGroup).decode
@@ -152,30 +157,44 @@ def copy_of(group: Group, table: ObjectTable, host: Host) -> Group:
     return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
 
 
-def exported(group: Group, table: ObjectTable, host: Host) -> bytes:
-    """Return a frozen group with its code as bytes, for ``imported``."""
+def exported(groups: Sequence[Group], table: ObjectTable, host: Host) -> bytes:
+    """Return frozen groups with their code as bytes, for ``imported``."""
     draft = _Draft(table, host, ())
-    draft.add(group)
-    codes = draft.codes(group.codes)
-    return encode_message(_ExportedGroup(draft.stored(group), draft.interfaces, codes, bytes(draft.data[group])))
+    for group in groups:
+        draft.add(group)
+    codes = draft.codes(dict.fromkeys(code for group in groups for code in group.codes))
+    (first, data), *others = ((draft.stored(group), bytes(draft.data[group])) for group in groups)
+    return encode_message(_ExportedGroup(first, draft.interfaces, codes, data, others))
 
 
-def imported(data: bytes, first_id: int, names: Mapping[int, str]) -> Group:
-    """Decode the result of ``exported`` to a group that is frozen and not loaded. Raises ValueError.
+def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
+    """Decode the result of ``exported`` to groups that are frozen and not loaded. Raises ValueError or LookupError.
 
-    The objects get new ids, from ``first_id`` on. ``names`` maps former ids to new names, and objects that are not in
-    ``names`` get no name.
+    The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
+    the objects for its keys belong to it again. All other objects get no name.
     """
     found = _decode_exported(data)
-    stored = found.group
-    if stored.frozen is None or not names.keys() <= {each.id for each in stored.objects if each.code is not None}:
-        raise ValueError("it is not frozen, or lacks the object")
-    new_ids = {each.id: object_id for object_id, each in enumerate(stored.objects, first_id)}
-    for each in stored.objects:
-        each.id, each.name = new_ids[each.id], names.get(each.id)
-    stored.frozen = stored.frozen.replaced(lambda target: (new_ids.get(target[0], first_id), target[1]))
-    stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
-    return _group(stored, ChunkedBytes.of(found.data), found.interfaces, Library(found.codes))
+    parts, library, groups = [(found.group, found.data), *found.others], Library(found.codes), []
+    objects = [each for stored, _ in parts for each in stored.objects]
+    if not any(each.id == former_id and each.code is not None for each in objects):
+        raise ValueError("it lacks the object")
+    all_ids = {each.id: object_id for object_id, each in enumerate(objects, first_id)}
+    for stored, pickled in parts:
+        if stored.frozen is None:
+            raise ValueError("it is not frozen")
+        new_ids = {each.id: all_ids[each.id] for each in stored.objects}
+        for each in stored.objects:
+            each.family, each.subscript = (all_ids[former_id], each.subscript) if each.family == former_id else (0, "")
+            each.name = keyed_name(name, each.subscript) if each.subscript else name if each.id == former_id else None
+            each.id = new_ids[each.id]
+        stored.frozen = stored.frozen.replaced(partial(_renumbered, new_ids))
+        stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
+        groups.append(_group(stored, ChunkedBytes.of(pickled), found.interfaces, library))
+    return groups
+
+
+def _renumbered(new_ids: dict[int, int], target: TargetKey) -> TargetKey:
+    return new_ids.get(target[0], next(iter(new_ids.values()))), target[1]
 
 
 class _Draft:
@@ -259,7 +278,9 @@ class _Draft:
         if key not in self._interfaces:
             self._interfaces[key] = len(self.interfaces)
             self.interfaces.append((info.class_name, info.methods, info.about))
-        return _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
+        stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
+        stored.family, stored.subscript = info.family, info.subscript
+        return stored
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
         """Pickle code. Call this after all groups were added."""
@@ -314,7 +335,9 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
     group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
-        info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version)
+        info = ObjectInfo(
+            each.id, each.name, class_name, methods, each.given, about, each.version, each.family, each.subscript
+        )
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)
         else:

@@ -14,6 +14,8 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, get_args
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConfigurationError,
@@ -23,6 +25,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
+from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
 from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
@@ -113,6 +116,7 @@ class StateMachine:
         self._first_token = calls.state.last_token = generation << _GENERATION_SHIFT
         self._quarantines = quarantines = Quarantines(calls, self._scratch)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
+        self._families = Families(calls, quarantines, lifecycle)
         self._keyed_calls = KeyedCalls(calls, config, self._finish)
         #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
@@ -208,6 +212,9 @@ class StateMachine:
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
+            if calls.touched:
+                marker.entry = AFTER_ENTRIES
+                self._lifecycle.drop_as_new()
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
@@ -342,7 +349,12 @@ class StateMachine:
         """Execute a command that is seen for the first time, and then the guarded calls that it has made ready."""
         calls = self.calls
         state = calls.state
-        if not state.quarantines.pending or (answer := self._quarantines.intercept(entry, command)) is None:
+        answer = None
+        if getattr(command, "family_keys", None):
+            command, answer = self._families.provide(session, entry.seq, command)
+        if answer is None and state.quarantines.pending:
+            answer = self._quarantines.intercept(entry, command)
+        if answer is None:
             answer = self._handlers[type(command)](session, entry.seq, command)
         if answer is not None:
             if session.id in state.sessions:
@@ -362,6 +374,8 @@ class StateMachine:
             return calls.refusal()
         if command.key is not None:
             return self._keyed_calls.call(session, seq, command, command.key)
+        if command.family_keys and calls.state.objects.is_readonly(command.object_id, command.method):
+            return self._keyed_calls.read(session, seq, command)  # It came through the log to create an object.
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
@@ -474,6 +488,10 @@ class StateMachine:
             command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
+        if type(command) is Call and command.family_keys:
+            if not all(map(state.objects.keyed, command.family_keys)):  # The client then sends it through the log.
+                return as_reply(entry, refuse(ProtocolViolation("A key has no object yet, and a read creates none.")))
+            command = replace(command, object_id=state.objects.target_of(command))
         effects = ReadOnlyEffects(self.calls)
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
@@ -519,7 +537,7 @@ class StateMachine:
         if load:
             snapshot.load(state, calls, skip)
         state.last_token = max(state.last_token, self._first_token)
-        calls.state, calls.may_have_timers = state, True
+        calls.state, calls.may_have_timers, calls.touched = state, True, {}
         calls.applied.quarantined = self.quarantined
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
@@ -540,13 +558,14 @@ class StateMachine:
         """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
 
         The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
+        A family is copied with the objects for its keys.
         """
-        group = self.objects.group(info.object_id)
-        assert group is not None
-        freeze(self.calls, info.object_id, value(None))
+        groups = {record.group: record.info.object_id for record in self.objects.with_keyed(info.object_id)}
+        for object_id in groups.values():
+            freeze(self.calls, object_id, value(None))
         calls = self.calls
         clocks = None if ensemble == self.state.ensemble else Clocks(calls.time_ns, calls.expiry_time_ns)
-        return Reinstate(name, info.object_id, snapshot.exported(group, self.objects, calls), clocks)
+        return Reinstate(name, info.object_id, snapshot.exported(list(groups), self.objects, calls), clocks)
 
     def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""

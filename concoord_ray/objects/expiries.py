@@ -84,6 +84,11 @@ class Expiries(Primitive):
         """Whether some grant will expire."""
         return bool(self._alarms)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no ``ttl`` is running, and no expired grant is remembered."""
+        return not (self._alarms or self._expired)
+
     def start(self, owner: Owner, number: int, ttl_s: float) -> None:
         """Let a grant expire after ``ttl_s``."""
         alarm = self._alarms[number] = current().effects.alarm(self, ttl_s)

@@ -480,6 +480,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Free the lock when its ``linger`` time is over."""
         self._free(taken=True)
 
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        """The last token need not be kept: the ensemble counts the tokens of all locks."""
+        is_used = self._holder is not None or self._queue or self._watchers
+        return not is_used and (self._expiries is None or self._expiries.is_empty)
+
     def _expire(self, owner: Owner, number: int) -> int:
         """Free the lock when its ``ttl`` is over, and return how many late releases its holder may still send.
 
@@ -1071,6 +1077,11 @@ class RWLock(ShippedPrimitive):
         for owner in [owner for owner in self._holds if owner.scope == scope]:
             self._end_hold(owner, taken=True)
         self._admit()
+
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        is_used = self._holds or self._queue or self._watchers
+        return not is_used and (self._expiries is None or self._expiries.is_empty)
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Take the lock from an owner whose ``ttl`` is over."""

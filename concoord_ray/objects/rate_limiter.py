@@ -5,13 +5,14 @@ Invariants:
 - While the rate is unchanged, at most ``burst + rate * t`` permits are granted in any ``t`` seconds of ensemble time.
   Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
 - An alarm is set exactly while calls wait and the rate is not 0. It rings when no pause is left, and the bucket has
-  enough permits for the first waiting call.
+  enough permits for the first waiting call. In a family, it is otherwise set for when the limiter is as new.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from typing import Any
 
 from typing_extensions import override
 
@@ -134,6 +135,17 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
     @override
     def _shift_times(self, by: Clocks) -> None:
         self._left_ns += by.time_ns
+
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
+            return False
+        effects, full_in_s = current().effects, self._pause_left_s() + (self._burst - self._permits()) / self._rate
+        if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
+            # An alarm costs a slot. At whole seconds, the alarms of all limiters share one.
+            now_s = effects.time_ns / 1e9
+            self._alarm = effects.alarm(self, math.floor(now_s + min(full_in_s, LONGEST_DELAY_S)) + 1 - now_s)
+        return full_in_s <= 0
 
     def _permits(self) -> float:
         return min(self._burst, self._left + max(0, current().effects.time_ns - self._left_ns) * self._rate / 1e9)

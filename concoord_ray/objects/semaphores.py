@@ -425,6 +425,13 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Free the scope's permits."""
         self._add(self._holdings.end(scope))
 
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        expiries = self._holdings.expiries
+        if self._holdings.total or self._queue or self._watchers or not (expiries is None or expiries.is_empty):
+            return False
+        return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
+
     def _release(self, call: CallContext, n: int) -> None:
         if self._holders_only and not self._holdings.has(call.owner.scope, n):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")

@@ -169,13 +169,14 @@ class Fault(NamedTuple):
     is_depth: bool = False
 
 
-def check(instance: Any, given: Iterable[Any]) -> None:
+def check(instance: Any, given: dict[int, Any]) -> None:
     """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
 
-    ``given`` are other replicated objects that ``instance`` may refer to, such as those in its constructor's arguments.
-    They are not checked. An object that is merely nested too deeply is accepted (see ``Fault.is_depth``).
+    ``given`` has, by identity, other replicated objects that ``instance`` may refer to, such as those in its
+    constructor's arguments. They are not checked. An object that is merely nested too deeply is accepted (see
+    ``Fault.is_depth``).
     """
-    fault = fault_of(instance, by_identity(given))
+    fault = fault_of(instance, given)
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "

@@ -22,7 +22,7 @@ import enum
 import io
 import pickle
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType, resolve_bases
@@ -69,6 +69,7 @@ from concoord_ray.pickling.versions import (
 )
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.methods import without_additions
@@ -88,9 +89,15 @@ class Reference:
 
     __slots__ = ()
 
-    def concoord_reference(self) -> tuple[str, int]:
-        """Return (ensemble id, object id)."""
+    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
+        """Return (ensemble id, object id). The handle for a key of a family has that key in place of an id."""
         raise TypeError(f"{type(self).__name__} does not say which object it stands for")
+
+
+def family_keys(handles: Iterable[Reference], known: tuple[FamilyKey, ...] = ()) -> tuple[FamilyKey, ...]:
+    """Return ``known``, followed by the other keys of families that are among ``handles``."""
+    referred = (handle.concoord_reference()[1] for handle in handles)
+    return tuple(dict.fromkeys((*known, *(each for each in referred if not isinstance(each, int)))))
 
 
 @stored("Placeholder")
@@ -236,7 +243,7 @@ class _ClassPickler(CodePickler):
         """The replicated objects, looked up on first use: most results contain only builtin values."""
         return self.objects()
 
-    def persistent_id(self, obj: Any) -> tuple[str, int] | bytearray | None:
+    def persistent_id(self, obj: Any) -> tuple[str, int | FamilyKey] | bytearray | None:
         if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
             return bytearray(obj.raw())
         if not isinstance(obj, Reference):

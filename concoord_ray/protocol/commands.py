@@ -19,6 +19,7 @@ from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.owners import CallSite
 from concoord_ray.protocol.tags import stored
 
@@ -315,6 +316,10 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     #: Becomes ``ObjectInfo.given``.
     given: dict[str, str] = {}
     about: About = About()
+    #: Whether to create a family, whose objects get ``args``.
+    is_family: bool = False
+    #: The keys whose handles are in ``args``.
+    family_keys: tuple[FamilyKey, ...] = ()
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
@@ -370,6 +375,9 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     key: CallKey | None = None
     #: Set if the call may wait.
     site: CallSite | None = None
+    #: The keys whose objects the call needs. If ``object_id`` is a family, the first of them is called. The handles of
+    #: the others are in the arguments.
+    family_keys: tuple[FamilyKey, ...] = ()
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):
@@ -543,7 +551,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     """Add a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
 
     The object that had ``object_id`` in that state is now called ``name``, and the result is its ``ObjectInfo``. The
-    other objects of the group have no names. All get new ids.
+    other objects of the group have no names. All get new ids. A family comes with the groups of all its keys.
     """
 
     name: str
@@ -583,7 +591,7 @@ Command = Union[
 ]
 
 
-@stored("ObjectInfo")
+@stored("ObjectInfo", version=2)
 class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     """An object's description for its handles."""
 
@@ -596,6 +604,15 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     about: About = About()
     #: 1 at first, and one more with each upgrade.
     version: int = 1
+    #: The id of the family that the object is, or belongs to; otherwise 0.
+    family: int = 0
+    #: The subscript of the object's key in its family; empty for the family itself.
+    subscript: str = ""
+
+    @property
+    def is_family(self) -> bool:
+        """Whether this describes a family."""
+        return self.family != 0 and not self.subscript
 
 
 class Outcome(IntEnum):

@@ -260,6 +260,15 @@ class Primitive:
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
 
+    def _is_as_new(self, new: Any) -> bool:
+        """Return whether no call could tell this primitive from ``new``, an unused one of the same class and arguments.
+
+        The object for a key of a family is dropped when this is True. The state machine asks after each slot in which
+        a method or a hook has run. A primitive that will be as new through time alone sets an alarm here, to be asked
+        again. A user's subclass does not inherit the answer, because it may have more state.
+        """
+        return False
+
 
 def _no_copy(primitive: Primitive) -> str:
     return (

@@ -46,6 +46,22 @@ class Options(TypedDict, total=False):
     ensemble: str | None
 
 
+class Family(Protocol[T_co]):
+    """One object for each key, as ``Class.options(name=...).keyed(...)`` returns it. It can be pickled, like a handle.
+
+    ``delete``, ``upgrade`` and ``get`` take a family, or its name, as they take an object.
+    """
+
+    @property
+    def name(self) -> str | None:
+        """The family's name. The object for a key is called ``name[17]`` or ``name['alice']``."""
+        ...
+
+    def __getitem__(self, key: str | int, /) -> T_co:
+        """Return the handle for a key, without a call. The keys 1 and "1" differ, and others raise TypeError."""
+        ...
+
+
 class Creator(Protocol[P, T_co]):
     """The static type of the result of ``cls.options(...)``. At run time that result is a ``ReplicatedClass``."""
 
@@ -55,6 +71,10 @@ class Creator(Protocol[P, T_co]):
 
     async def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Do the same as ``remote``, for asyncio."""
+        ...
+
+    def keyed(self, /, *args: P.args, **kwargs: P.kwargs) -> Family[T_co]:
+        """Return a family with one object for each key."""
         ...
 
     def options(self, **options: Unpack[Options]) -> Creator[P, T_co]:
@@ -78,6 +98,11 @@ class Typed:
         @classmethod
         async def aio(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
             """Do the same as ``remote``, for asyncio."""
+            ...
+
+        @classmethod
+        def keyed(cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Family[T]:
+            """Return a family with one object for each key. The decorator must have given the class a name."""
             ...
 
         @classmethod

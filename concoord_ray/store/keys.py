@@ -65,6 +65,10 @@ class KeyTable:
         keys = self._by_object.get(object_id)
         return None if keys is None else keys.get(key)
 
+    def has_any(self, object_id: int) -> bool:
+        """Return whether an object has a key."""
+        return object_id in self._by_object
+
     def add(self, used: UsedKey) -> None:
         """Add a key. It must not be older than any key that the table has."""
         self._by_object.setdefault(used.object_id, {})[used.key] = used

@@ -9,6 +9,7 @@ Invariants:
 - ``MemoryError`` is an answer only if ordinary amounts of memory are still available, so that the command must have
   asked for more than any machine has. Otherwise the fault lies with this process, and the executor must stop. It also
   stops if it lacks a library.
+- A family is an object too, and so is the object for each of its keys (``machine.families``).
 - An object without a name lives while a process has a handle of it, or another object of its group refers to it.
 - An object is not created if a snapshot could not hold it. If a method later adds something unpicklable, the next
   snapshot finds that, and the object's group is quarantined.
@@ -16,8 +17,9 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context
+from functools import partial
 from operator import attrgetter
 from types import CoroutineType
 from typing import Any
@@ -47,13 +49,15 @@ from concoord_ray.protocol.commands import (
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.families import FamilyKey, keyed_name
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter, entered, executing
+from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, Waiter, entered, executing
 from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.store.code import Code, Library, StoredCode
+from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Reader, Writer
 from concoord_ray.store.groups import FIRST_SEARCH, Deleted, Group, Host, Record
 from concoord_ray.store.sessions import Answer, Session, new_answer
@@ -91,6 +95,8 @@ class ObjectTable:
         self.library = library or Library()
         #: The id of the next object.
         self.next_id = 1
+        #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
+        self.pinned: Collection[int] = ()
         self._ensemble = ensemble
         self._effects = host
         #: Objects in which guarded calls wait.
@@ -109,6 +115,9 @@ class ObjectTable:
 
     def __len__(self) -> int:
         return len(self._objects)
+
+    def __getitem__(self, object_id: int) -> Record:
+        return self._objects[object_id]
 
     def find(self, name: str) -> ObjectInfo | None:
         """Return the object called ``name``, None if there is none."""
@@ -185,8 +194,9 @@ class ObjectTable:
             record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
             given: list[int] = []
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
-            record.instance = record.code.cls(*args, **kwargs)
-            check(record.instance, [self._objects[other].instance for other in given])
+            cls, others = record.code.cls, [self._objects[other].instance for other in given]
+            record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
+            check(record.instance, by_identity(others))
             if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
                 record.code.check_variables(record.instance)
             return record.info
@@ -213,10 +223,15 @@ class ObjectTable:
         group = Group()
         code = self.add_code(group, code)
         methods, about = code.interface_of(command.methods, command.about)
-        info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about)
-        record = self._objects[object_id] = group.objects[object_id] = Record(info, code, group)
-        if command.name is not None:
-            self._names[command.name] = object_id
+        family = object_id if command.is_family else 0
+        info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about, family=family)
+        return self._enter(Record(info, code, group))
+
+    def _enter(self, record: Record) -> Record:
+        info = record.info
+        self._objects[info.object_id] = record.group.objects[info.object_id] = record
+        if info.name is not None:
+            self._names[info.name] = info.object_id
         return record
 
     def creation_again(self, command: Construct) -> Create | Answer:
@@ -228,6 +243,8 @@ class ObjectTable:
         if record is None or not _is_usable(record):
             return _unusable(command.object_id, record)
         info = record.info
+        if info.is_family:
+            return raised(TypeError(_is_family(info)))
         creation = None, False, record.code.id, info.class_name, b"", info.methods, command.args, command.owner
         return Create(*creation, about=info.about)
 
@@ -266,12 +283,12 @@ class ObjectTable:
             self._dissolve(group)
         return True
 
-    def upgrade(self, context: CallContext, record: Record, command: Upgrade) -> Answer | None:
-        """Give an object another class. If that fails, nothing changes and the error is returned."""
+    def upgrade(self, context: CallContext, records: Sequence[Record], command: Upgrade) -> Answer | None:
+        """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
         host = self._effects
-        error: Answer | None = run(context, upgrade, (record, command, self.library, host, host.inbound))
-        if error is None:
-            record.guards.regroup(lambda call: _guard_of(record, call).sees_arguments)
+        error: Answer | None = run(context, upgrade, (records, command, self.library, host, host.inbound))
+        for record in records if error is None else ():
+            record.guards.regroup(partial(_sees_arguments, record))
         return error
 
     def call(self, context: CallContext, command: Call) -> Any:
@@ -339,6 +356,64 @@ class ObjectTable:
             return _sendable(record.instance, method, result)
         return value(result, self._reachable(record, given)) if given and flags & _READONLY else result
 
+    # Families.
+
+    def keyed(self, key: FamilyKey) -> Record | None:
+        """Return the object for a key, None if it has none."""
+        family = self._objects.get(key[0])
+        object_id = None if family is None else self._names.get(keyed_name(family.info.name, key[1]))
+        record = None if object_id is None else self._objects[object_id]
+        return record if record is not None and record.info.family == key[0] else None
+
+    def target_of(self, command: Call) -> int:
+        """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
+        keys = command.family_keys
+        record = self.keyed(keys[0]) if keys and keys[0][0] == command.object_id else None
+        return command.object_id if record is None else record.info.object_id
+
+    def with_keyed(self, object_id: int) -> list[Record]:
+        """Return an object, if it exists. A family is followed by the objects for its keys."""
+        record = self._objects.get(object_id)
+        if record is None or not record.info.is_family:
+            return [] if record is None else [record]
+        return [each for each in self._objects.values() if each.info.family == object_id]
+
+    def new_of(self, object_id: int) -> Primitive | None:
+        """Return ``Blueprint.new`` for the object of a key. Return None if the object must stay, whatever its state."""
+        record = self._objects.get(object_id)
+        if record is None or not record.info.subscript or not _is_usable(record) or object_id in self.pinned:
+            return None
+        family = self._objects[record.info.family]
+        new = family.instance.new if _is_running(family.group) else None
+        return new if type(new) is type(record.instance) else None
+
+    def create_keyed(self, context: CallContext, family: Record, subscript: str) -> Answer | None:
+        """Run the constructor for a key. If it raises, or the family is quarantined, return the error instead."""
+        if not _is_usable(family):
+            return _unusable(family.info.object_id, family)
+        blueprint: Blueprint = family.instance
+        record = self.add_keyed(context.object_id, family, subscript, family.group if blueprint.shared else None)
+
+        def construct() -> None:
+            record.instance = blueprint.construct(record.code.cls)
+            if not blueprint.is_checked:
+                check(record.instance, by_identity(blueprint.shared))
+                record.code.check_variables(record.instance)
+                blueprint.is_checked = True
+
+        error: Answer | None = run(context, construct)
+        if error is not None:
+            self.delete(context.object_id)
+        return error
+
+    def add_keyed(self, object_id: int, family: Record, subscript: str, group: Group | None = None) -> Record:
+        """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
+        if group is None:
+            group = Group({}, {}, tuple(map(self.library.retain, family.group.codes)), family.group.installed)
+        name = keyed_name(family.info.name, subscript)
+        info = msgspec.structs.replace(family.info, object_id=object_id, name=name, subscript=subscript)
+        return self._enter(Record(info, family.code, group, history=family.history))
+
     # Guards.
 
     def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
@@ -350,6 +425,7 @@ class ObjectTable:
         if not must_wait:
             mark(command.object_id, f"{record.info.class_name}.{command.method}")
             return run(context, self._invoke, (record, context, command))
+        given += (each.info.object_id for each in map(self.keyed, command.family_keys) if each is not None)
         self._link(record, given)  # A change of the objects among the arguments may make the guard true.
         parked = record.guards.park(command, condition)
         self._waiting[record.info.object_id] = None
@@ -434,10 +510,15 @@ class ObjectTable:
         names = [record.code.names, *(code.names for code in record.group.codes)]
         return ClassTable(self.library.by_id, names, record.group.installed)
 
-    def _resolver(self, given: list[int]) -> Callable[[str, int], Any]:
+    def _resolver(self, given: list[int]) -> Callable[[str, int | FamilyKey], Any]:
         """Return a function that resolves handles among arguments, and appends their ids to ``given``."""
 
-        def resolve(ensemble: str, object_id: int) -> Any:
+        def resolve(ensemble: str, object_id: int | FamilyKey) -> Any:
+            if not isinstance(object_id, int):
+                record = self.keyed(object_id)
+                object_id = object_id[0] if record is None else record.info.object_id
+                if record is None and ensemble == self._ensemble:
+                    raise NoSuchObject("The handle given as an argument is of a key whose object was deleted.")
             instance = self.instance(ensemble, object_id)
             given.append(object_id)
             return instance
@@ -489,6 +570,9 @@ class ObjectTable:
             return []
         if group.gap:
             raise StorageError(f"its snapshot is incomplete. {group.gap}")
+        for record in group.objects.values():
+            if record.info.is_family:  # Its data do not refer to its class, but its keys need it.
+                self.library.load(record.code)
         loaded = (reader or Reader(self.library, self._effects)).load(group, group.data)
         group.install(*loaded)
         # The data did not need the code that was compiled for another version of Python, so drop that code.
@@ -535,16 +619,17 @@ class ObjectTable:
                 self.add_code(group, self.library.code_of(cls))
         group.add_installed(installed)
 
-    def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+    def garbage(self, context: CallContext, group: Group, is_kept: Callable[[int], bool], lost: int) -> list[int]:
         """Return the objects of a group that can be deleted, since neither a handle nor another object refers to them.
 
-        Call this when an object of the group was deleted or has lost its last handle. A search costs as much as a
-        snapshot of the group, so the next search waits until the group may have doubled. An object is garbage only if
-        two searches in a row found it unreachable, because a result with a handle of it may be on its way to a caller.
+        ``lost`` objects of the group were deleted, or have lost their last handle, since the last call. A search costs
+        as much as a snapshot of the group, so the next search waits until the group may have doubled. An object is
+        garbage only if two searches in a row found it unreachable, because a result with a handle of it may be on its
+        way to a caller.
         """
         if not any(map(is_kept, group.objects)):
             return list(group.objects)
-        group.until_search -= 1
+        group.until_search -= lost
         if group.until_search > 0 or not _is_running(group):
             return []
         unreached = run(context, self._search, (group, is_kept))
@@ -577,7 +662,9 @@ class ObjectTable:
                 names = {full_name: cls for code in reversed(winner.codes) for full_name, cls in code.names.items()}
                 with MARKER.blaming(MARKER.position().object_id):
                     align(group, names, self.library, self._effects, self._effects.inbound)
+            may_be_dropped = any(self.new_of(each) is not None for each in (record.info.object_id, *given))
             self._merge(record.group, other)
+            record.group.until_search -= may_be_dropped
         return bool(others)
 
     def _merge(self, group: Group, joining: Group) -> None:
@@ -628,6 +715,8 @@ class ObjectTable:
         record = self._objects.get(object_id)
         if record is None:
             raise NoSuchObject(f"The handle given as an argument is of object {object_id}, which was deleted.")
+        if record.info.is_family:
+            raise TypeError(_is_family(record.info))
         call = executing()
         if not (_is_running(record.group) if call is not None and self.gives_back(call) else _is_usable(record)):
             raise _CommandRefused(_unusable(object_id, record))
@@ -663,6 +752,14 @@ def _sendable(instance: Any, operator: str, result: Any) -> Any:
     if result is instance:
         return None
     return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
+
+
+def _is_family(info: ObjectInfo) -> str:
+    return f"{info.name!r} is a family, not one {info.class_name}: use the handle of one key, family[key]"
+
+
+def _sees_arguments(record: Record, call: Call) -> bool:
+    return _guard_of(record, call).sees_arguments
 
 
 def _guard_of(record: Record, call: Call) -> Guard:

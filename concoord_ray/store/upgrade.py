@@ -1,7 +1,8 @@
 """Upgrade an object: pickle its group's data, load a copy with the new classes, migrate the copy, and swap it in.
 
 The group does not change before the swap, and the swap runs no user code. So a failed upgrade has no effect. An upgrade
-also fails if a timer that is pending after the migration could not be called.
+also fails if a timer that is pending after the migration could not be called. The objects of a family are upgraded
+together: no group is swapped before all are migrated.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
@@ -13,8 +14,8 @@ from __future__ import annotations
 import inspect
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import partial
-from types import CodeType, FunctionType, ModuleType
+from functools import cache, partial
+from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, NoReturn
 
 import msgspec
@@ -24,7 +25,7 @@ from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler
 from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.fields import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.resolving import ClassTable, package_of
-from concoord_ray.pickling.state import StatePickler, check
+from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
@@ -34,6 +35,7 @@ from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive,
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.store.code import LOCAL, Code, Library
+from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer, removed_method
 from concoord_ray.store.groups import Group, InboundReferences, Record, Stub
 
@@ -50,33 +52,38 @@ def is_known(record: Record, command: Upgrade) -> bool:
     return not command.force and known.issuperset((command.about.class_id, *command.classes))
 
 
-def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects, inbound: InboundReferences) -> None:
-    """Give an object a new class. If user code raises, the error propagates and nothing has changed."""
-    about, object_id = record.info.about, record.info.object_id
-    is_same = command.about.class_id == about.class_id
-    is_recompiled = bool(about.source) and about.source == command.about.source and about.python != command.about.python
-    migrates = command.force or not (is_known(record, command) or is_recompiled)
+def is_needed(record: Record, command: Upgrade) -> bool:
+    """Return whether an upgrade changes an object.
+
+    An upgrade to a version that the object has, or has had, does nothing. There is one exception: an upgrade to the
+    present version runs if the object's group has code for another version of Python, because the command brings new
+    copies of those classes.
+    """
+    is_present = command.about.class_id == record.info.about.class_id
+    return not is_known(record, command) or (is_present and not all(code.is_runnable for code in record.group.codes))
+
+
+def upgrade(
+    records: Sequence[Record], command: Upgrade, library: Library, effects: Effects, inbound: InboundReferences
+) -> None:
+    """Give objects a new class. If user code raises, the error propagates and nothing has changed."""
     codes: list[Code] = []
     migrating = _Migrating(effects)
-    mark(object_id, "__setstate__")
+    mark(command.object_id, "__setstate__")
     try:
         for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled)))
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
-        rebuild = Rebuild(record.group, library, effects, inbound, names)
-        loaded = rebuild.load_upgraded(record, codes, migrates=migrates and bool(command.migrate))
-        instance = loaded.instances[object_id]
-        if command.migrate and migrates:
-            mark(object_id, "migrate")
-            CallContext(migrating, 0, 0, "", object_id).run(rebuild.receive(command.migrate), (instance,))
-        mark(object_id, "__getstate__", FaultKind.PICKLING)
-        check(instance, loaded.instances.values())
-        _check_timers(
-            (*loaded.targets, *migrating.alarms), [loaded.instances.get(each) for each in record.group.deleted]
-        )
-        history = [(about.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
-        rebuild.swap(loaded)
+        copies = []
+        for alike in _by_code(records):
+            groups = list(dict.fromkeys(record.group for record in alike))
+            rebuild = Rebuild(groups, library, effects, inbound, names)
+            copies.append((rebuild, _migrated(rebuild, alike, command, codes, migrating)))
+        for record in records:
+            _describe_anew(record, command, codes[0])
+        for rebuild, loaded in copies:
+            rebuild.swap(loaded)
     except BaseException:
         for alarm in migrating.alarms:
             effects.turn_off(alarm)
@@ -84,9 +91,57 @@ def upgrade(record: Record, command: Upgrade, library: Library, effects: Effects
     finally:
         for code in codes:
             library.release(code)
+
+
+def _by_code(records: Iterable[Record]) -> Iterable[list[Record]]:
+    """Sort objects into lists whose groups can be copied by one pickle, which is much faster than one for each."""
+    lists: dict[object, list[Record]] = {}
+    for record in records:
+        group = record.group
+        lists.setdefault(group.codes if group.data is None and group.frozen is None else group, []).append(record)
+    return lists.values()
+
+
+def _is_recompiled(record: Record, command: Upgrade) -> bool:
+    about = record.info.about
+    return bool(about.source) and about.source == command.about.source and about.python != command.about.python
+
+
+def _migrates(record: Record, command: Upgrade) -> bool:
+    return command.force or not (is_known(record, command) or _is_recompiled(record, command))
+
+
+def _migrated(
+    rebuild: Rebuild, records: Sequence[Record], command: Upgrade, codes: Sequence[Code], migrating: _Migrating
+) -> Loaded:
+    """Return a copy of the groups of ``records``, in which these have the new class, and are migrated and checked."""
+    migrates = bool(command.migrate) and any(_migrates(record, command) for record in records)
+    loaded = rebuild.load_upgraded(records, codes, migrates=migrates)
+    others, n_alarms = by_identity(loaded.instances.values()), len(migrating.alarms)
+    migrate = cache(partial(rebuild.receive, command.migrate))
+    for record in records:
+        object_id = record.info.object_id
+        instance, context = loaded.instances[object_id], CallContext(migrating, 0, 0, "", object_id)
+        mark(object_id, "migrate")
+        if type(instance) is Blueprint:
+            context.run(instance.prepare, (codes[0].cls,))
+        elif migrates and _migrates(record, command):
+            context.run(migrate(), (instance,))
+        mark(object_id, "__getstate__", FaultKind.PICKLING)
+        check(instance, others)
+    deleted = [loaded.instances.get(each) for each in rebuild.group.deleted]
+    _check_timers((*loaded.targets, *migrating.alarms[n_alarms:]), deleted)
+    return loaded
+
+
+def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
+    """Give an object the ``info`` and ``history`` that it has after an upgrade to ``code``."""
+    before = record.info.about
+    is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
+    version = record.info.version + (_migrates(record, command) or not is_same)
+    history = [(before.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
     record.history = tuple(dict.fromkeys((*record.history, *history)))
-    methods, about = record.code.interface_of(command.methods, command.about)
-    version = record.info.version + (migrates or not (is_same or is_recompiled))
+    methods, about = code.interface_of(command.methods, command.about)
     record.info = msgspec.structs.replace(
         record.info, class_name=command.class_name, methods=methods, about=about, version=version
     )
@@ -140,7 +195,7 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
     for record in group.objects.values() if changes else ():
         changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
     if changes:
-        rebuild = Rebuild(group, library, effects, inbound, changes)
+        rebuild = Rebuild([group], library, effects, inbound, changes)
         rebuild.swap(rebuild.load_again())
 
 
@@ -181,11 +236,13 @@ class Rebuild(Reader):
     """Loads a copy of a group with other classes, and then replaces the group's data by the copy."""
 
     def __init__(
-        self, group: Group, library: Library, effects: Effects, inbound: InboundReferences, names: dict[str, Any]
+        self, groups: list[Group], library: Library, effects: Effects, inbound: InboundReferences, names: dict[str, Any]
     ) -> None:
-        """``names`` are the new classes, by "module:Class"."""
+        """``names`` are the new classes, by "module:Class". Several ``groups`` must be running, with equal codes."""
         super().__init__(library, effects)
-        self._group = group
+        self._groups = groups
+        #: The one group, or a stand-in with the objects of all.
+        self.group = group = groups[0] if len(groups) == 1 else _union(groups)
         self._inbound = inbound
         self._names = dict(names)
         self._by_id = dict(library.by_id)
@@ -201,11 +258,11 @@ class Rebuild(Reader):
         self._old_targets: list[Any] = []
         self._object_id = next(iter(group.objects))
 
-    def load_upgraded(self, record: Record, codes: Sequence[Code], *, migrates: bool) -> Loaded:
-        """Load a copy of the group with new code. The first of ``codes`` has the new class of ``record``."""
+    def load_upgraded(self, records: Sequence[Record], codes: Sequence[Code], *, migrates: bool) -> Loaded:
+        """Load a copy of the group with new code. The first of ``codes`` has the new class of ``records``."""
         self._codes += codes
-        self._code_of[record.info.object_id] = codes[0]
-        self._replaced, self._migrates = record.code.id, migrates
+        self._code_of.update((record.info.object_id, codes[0]) for record in records)
+        self._replaced, self._migrates = records[0].code.id, migrates
         return self.load_again()
 
     def load_again(self) -> Loaded:
@@ -213,7 +270,7 @@ class Rebuild(Reader):
 
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
-        group, data = self._group, self._group.data
+        group, data = self.group, self.group.data
         if data is None:
             writer, drops = Writer(self._library, self._effects), group.frozen is not None
             self._old_targets = self._inbound.of(group)
@@ -226,7 +283,7 @@ class Rebuild(Reader):
             loaded = self.load(group, data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
-            if code.id != group.objects[object_id].code.id and instance is not None and type(instance) is not code.cls:
+            if code.id != group.objects[object_id].code.id and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         return loaded
 
@@ -243,15 +300,16 @@ class Rebuild(Reader):
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
-        group, library = self._group, self._library
+        group, library = self.group, self._library
         for cls in self._table.replacements:
             self._use(cls)
-        before, group.codes = group.codes, tuple(map(library.retain, self._codes))
-        for code in before:
-            library.release(code)
+        for each in self._groups:
+            before, each.codes = each.codes, tuple(map(library.retain, self._codes))
+            for code in before:
+                library.release(code)
+            each.add_installed(package for code in each.codes for package in code.stored.installed)
         for object_id, record in group.objects.items():
             record.code = library.codes[self._code_of[object_id].id]
-        group.add_installed(package for code in group.codes for package in code.stored.installed)
         if group.data is None:
             new = {identity(old): target for old, target in zip(self._old_targets, loaded.targets, strict=True)}
             if group.frozen is not None:
@@ -260,7 +318,8 @@ class Rebuild(Reader):
                 self._inbound.replace(lambda target: new.get(identity(target), target))
         elif group.frozen is None:
             self._inbound.replace(lambda it: loaded.targets[it.index] if type(it) is Stub and group.has(it) else it)
-        group.install(*loaded)
+        for each in self._groups:
+            each.install(*loaded)
 
     @override
     def _prepare(self, group: Group) -> None:
@@ -377,6 +436,12 @@ class Rebuild(Reader):
             if name in self.parts(code).bytecode:
                 return self.parts(code).bytecode[name]
         return super()._recompiled(name, python)
+
+
+def _union(groups: Sequence[Group]) -> Group:
+    objects = {object_id: record for group in groups for object_id, record in group.objects.items()}
+    deleted = {object_id: each for group in groups for object_id, each in group.deleted.items()}
+    return Group(objects, deleted, groups[0].codes)
 
 
 def _are_equal(one: Any, other: Any) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import os
 import shutil
 import signal
@@ -194,6 +195,30 @@ def _sizes(rounds: int) -> list[Row]:
     return [*found, *rows(waking, "release with 10 waiters", {"release with 10,000 waiters": 1.4})]
 
 
+def _keys(rounds: int) -> list[Row]:
+    """Measure whether a new key of a family costs more than one whose object exists, or than a named lock."""
+    lock = concoord.Lock.options(name="one lock", ensemble="bench").remote()
+    locks = concoord.Lock.options(name="locks", ensemble="bench").keyed()
+    holders = concoord.replicated(Holder).options(name="holders", ensemble="bench").keyed(0)
+    keys = itertools.count(1)
+
+    def hold(held: concoord.Lock) -> None:
+        with held:
+            pass
+
+    def touch(key: int) -> None:
+        holders[key].touch()
+
+    holds = {"with a named lock": lambda: hold(lock), "with the lock of a new key": lambda: hold(locks[next(keys)])}
+    calls = {"call of an old key": lambda: touch(0), "call of a new key": lambda: touch(next(keys))}
+    found = []
+    for pair in (holds, calls):
+        old, new = pair
+        found += rows(latencies(pair, rounds=rounds, calls_per_round=200), old, {new: 1.3})
+    concoord.delete(holders)
+    return found
+
+
 class Sink:
     """An object that is given arrays. As a Ray actor it is an async one."""
 
@@ -312,6 +337,7 @@ def main() -> None:
                 )
                 found += remote_calls("bench", rounds)
                 found += _arrays(rounds)
+                found += _keys(rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

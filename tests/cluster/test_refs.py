@@ -106,7 +106,7 @@ def test_dropping_a_call_withdraws_it_only_while_it_waits(monkeypatch: pytest.Mo
         lock = ensemble.make(Lock)
         if not is_granted:
             lock.acquire()
-        acquiring = Call(lock.concoord_reference()[1], "acquire", "another", encode_arguments((), {}))
+        acquiring = Call(lock.concoord_info().object_id, "acquire", "another", encode_arguments((), {}))
         call = PendingCall(acquiring, flags=MethodFlag.PARKS)
         ensemble.client.begin(call)
         assert len(lock.inspect().waiting) == (not is_granted)

@@ -85,7 +85,7 @@ class Reader:
         assert replica.address is not None
         self._member = Member(Role.REPLICA, replica.index, replica.incarnation)
         plan = counter.concoord_attachment().plan
-        self._object_id = counter.concoord_reference()[1]
+        self._object_id = counter.concoord_info().object_id
         self._floors: dict[int, int] = {}
         self._refused = 0
         self._read: list[int] = []

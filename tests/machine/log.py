@@ -30,6 +30,7 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
+from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.methods import method_flags
@@ -72,11 +73,11 @@ def describe(reply: Reply) -> str:
 class Handle(values.Reference):
     """Stands for an object among arguments, as a client's handle does."""
 
-    def __init__(self, object_id: int, ensemble: str = "here") -> None:
+    def __init__(self, object_id: int | FamilyKey, ensemble: str = "here") -> None:
         self._object_id = object_id
         self._ensemble = ensemble
 
-    def concoord_reference(self) -> tuple[str, int]:
+    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
         return self._ensemble, self._object_id
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.families import split_name
 from concoord_ray.runtime.methods import when
 from tests.machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
@@ -15,6 +16,8 @@ from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep
 
 LATCH = 2
 LINGER_S = 0.1
+#: The locks for three keys of the family "users".
+KEYED = ("users[0]", "users[1]", "users[2]")
 
 
 class Store(Buffer):
@@ -37,17 +40,33 @@ class LockScripts(Scripts):
         ("rwlock", RWLock, ()),
         ("latch", CountDownLatch, (LATCH,)),
         ("store", Store, (CAPACITY,)),
+        ("users", Lock, ()),
     )
+    families = ("users",)
     readers = 0.0
 
     def _uses(self) -> list[tuple[Callable[[str], Script], int]]:
         return [(self._several, 5), (self._nested, 3), (self._linger, 2), (self._share, 4), (self._latch, 2),
-                (self._store, 4)]  # fmt: skip
+                (self._store, 4), (self._keyed, 5)]  # fmt: skip
 
     def _final_state(self, name: str) -> Script:
         yield Sleep(10 * LINGER_S)
         for what in ("left", "right", "lingering", "rwlock", "latch"):
             yield self._call(name, f"{what} state", "inspect", of=what, readonly=True)
+        for what in KEYED:
+            yield Ask(name, f"{what} state", "inspect", (), self._of_locks(name, "inspect", (what,)), readonly=True)
+
+    def _keyed(self, name: str) -> Script:
+        """Take the lock of a key, which comes and goes. Sometimes take it with another, or with a lock that stays."""
+        yield from self._hold(name, *self._rng.sample((*KEYED, "left"), self._rng.choice((1, 1, 2))))
+
+    def _of_locks(self, name: str, method: str, locks: tuple[str, ...], *args: Any, **kwargs: Any) -> Call:
+        """Return a call of the first of ``locks``. A method for several locks gets the handles of the others."""
+        keys = {each: (self._ids["users"], split_name(each)[1]) for each in locks if each in KEYED}
+        if method.endswith("_all"):
+            args = ([Handle(keys.get(other) or self._ids[other], "sim") for other in locks[1:]], *args)
+        called = self._ids["users" if locks[0] in keys else locks[0]]
+        return Call(called, method, name, values.encode_arguments(args, kwargs), family_keys=tuple(keys.values()))
 
     def _several(self, name: str) -> Script:
         """Take both locks, named in either order, or one of them."""
@@ -60,8 +79,7 @@ class LockScripts(Scripts):
     def _hold(self, name: str, first: str, *others: str, inside: Callable[[], Script] | None = None) -> Script:
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {}, {"timeout": 0.2}, {"blocking": False}))
-        handles = [Handle(self._ids[other], "sim") for other in others]
-        acquire = Call(self._ids[first], "acquire_all", name, values.encode_arguments((handles,), keywords))
+        acquire = self._of_locks(name, "acquire_all", (first, *others), **keywords)
         wanted = tuple((lock, False) for lock in (first, *others))
         token = yield Ask(process, "locks", "acquire", wanted, acquire, **self._patience())
         if token is Lost.UNKNOWN:
@@ -76,7 +94,7 @@ class LockScripts(Scripts):
             return
         released: Any = Lost.UNKNOWN
         while released in (Lost.UNKNOWN, Lost.NEVER_RAN):
-            release = Call(self._ids[first], "release_all", name, values.encode_arguments((handles, token), {}))
+            release = self._of_locks(name, "release_all", (first, *others), token)
             released = yield Ask(process, "locks", "release", (), release)
             yield Sleep(0.05)
 

@@ -388,6 +388,13 @@ LOCKS = (
         20,
     ),
     Mutant(
+        "the lock of a key is dropped while it is held",
+        Kind.LOCKS,
+        lambda: patch.object(DLock, "_is_as_new", lambda self, new: not self._queue),
+        frozenset({"Linearizable"}),
+        10,
+    ),
+    Mutant(
         "a waiter for several locks blocks the waiters behind it",
         Kind.LOCKS,
         replacing(DLock, "_next_waiter", _first_only),

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Protocol, Union
 
+from msgspec.structs import replace
+
 from concoord_ray.errors import (
     CallCancelled,
     CallTimeout,
@@ -294,6 +296,8 @@ class Scripts:
     """The scripts of one client's threads, drawn at random."""
 
     objects: tuple[tuple[str, type, tuple[Any, ...]], ...] = OBJECTS
+    #: The names among ``objects`` that are families.
+    families: tuple[str, ...] = ()
     #: Share of the threads that only read.
     readers = 0.2
 
@@ -355,7 +359,8 @@ class Scripts:
 
     def _find(self, name: str, object_name: str, cls: type, args: tuple[Any, ...]) -> Script:
         while object_name not in self._ids:
-            found = yield Ask(name, f"name {object_name}", "create", (True,), _create(cls, object_name, True, *args))
+            create = replace(_create(cls, object_name, True, *args), is_family=object_name in self.families)
+            found = yield Ask(name, f"name {object_name}", "create", (True,), create)
             if isinstance(found, int):
                 self._ids[object_name] = found
             else:

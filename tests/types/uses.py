@@ -62,6 +62,23 @@ def locks() -> None:
     concoord.Semaphore.remote("4")  # type: ignore[arg-type]
 
 
+async def families() -> None:
+    users = assert_type(concoord.Lock.options(name="users").keyed(), concoord.Family[concoord.Lock])
+    with users["alice"] as token, concoord.MultiLock([users[1], users[2]]):
+        assert_type(token, int)
+    limits = concoord.RateLimiter.options(name="tenants").keyed(rate=5, burst=10)
+    assert_type(await limits["a"].acquire.aio(), bool)
+    assert_type(concoord.Map[str, int].options(name="carts").keyed()["a"]["apples"], int)
+    accounts = Account.options(name="accounts").keyed(100)
+    assert_type(accounts["a"].empty_into(accounts["b"]), str)
+    concoord.upgrade(accounts, Account)
+    concoord.delete(accounts)
+
+    Account.options(name="accounts").keyed("100")  # type: ignore[arg-type]
+    accounts[1.5]  # type: ignore[index]
+    accounts.deposit(1)  # type: ignore[attr-defined]
+
+
 async def containers() -> None:
     flags = concoord.Map[str, int].options(name="flags").remote()
     assert_type(flags["a"], int)

@@ -1,0 +1,37 @@
+"""The keys of a family, and the names of its objects.
+
+The object for the key 17 of the family "users" is the named object ``users[17]``, and that for "17" is ``users['17']``.
+Commands carry the text between the brackets, the *subscript*.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from typing import Any
+
+#: The id of a family and the subscript of one of its keys. Unlike an id, it stays valid while the key has no object.
+FamilyKey = tuple[int, str]
+
+_KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
+
+
+def subscript_of(key: Any) -> str:
+    """Return the subscript of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
+    if isinstance(key, str):
+        str.encode(key)
+        return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
+    if isinstance(key, bool) or not hasattr(key, "__index__"):  # True would be the key 1.
+        raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
+    return str(int(operator.index(key)))
+
+
+def keyed_name(family_name: str | None, subscript: str) -> str:
+    """Return the name of the object for a key."""
+    return f"{family_name}[{subscript}]"
+
+
+def split_name(name: str) -> tuple[str, str]:
+    """Return the family's name and the subscript in a name. Both are empty if no key can have that name."""
+    match = _KEYED_NAME.fullmatch(name)
+    return ("", "") if match is None else (match[1], match[2])

@@ -1,0 +1,174 @@
+"""``family[key]`` is an ordinary handle."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import pickle
+from typing import Any
+
+import numpy as np
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.testing import LocalEnsemble
+
+pytestmark = pytest.mark.usefixtures("concoord_local")
+
+
+@concoord.replicated
+class Account(concoord.Typed):
+    def __init__(self, balance: int, notes: list[str] | None = None) -> None:
+        if balance < 0:
+            raise ValueError("in debt")
+        self._balance, self._notes = balance, notes
+
+    @concoord.method
+    def deposit(self, amount: int) -> int:
+        self._balance += amount
+        return self._balance
+
+    @concoord.method
+    def pay(self, other: Account, amount: int) -> Account:
+        self._balance -= amount
+        other.deposit(amount)
+        return other
+
+    @concoord.method
+    def note(self, text: str) -> list[str]:
+        assert self._notes is not None
+        self._notes.append(text)
+        return self._notes
+
+    @concoord.method
+    @concoord.readonly
+    def balance(self, *others: Account) -> int:
+        return sum(each._balance for each in (self, *others))
+
+
+@pytest.fixture
+def accounts() -> concoord.Family[Account]:
+    return Account.options(name="accounts").keyed(100, notes=[])
+
+
+@pytest.fixture
+def locks() -> concoord.Family[concoord.Lock]:
+    return concoord.Lock.options(name="users").keyed()
+
+
+def test_the_first_call_creates_the_object_in_each_way_to_call(accounts: concoord.Family[Account]) -> None:
+    assert ("accounts['a']" in repr(accounts["a"]), concoord.list_objects()) == (True, ["accounts"])
+    assert [accounts[1].deposit(1), ray.get(accounts[2].deposit.remote(2))] == [101, 102]
+    assert asyncio.run(accounts[3].deposit.aio(3)) == 103
+    assert [accounts[4].balance(), ray.get(accounts[5].balance.remote()), accounts[1].balance(accounts[6])] == [
+        100,
+        100,
+        201,
+    ]
+    assert asyncio.run(accounts[7].balance.aio()) == 100
+    assert concoord.list_objects() == ["accounts", *(f"accounts[{key}]" for key in range(1, 8))]
+    assert [accounts[key].note("own") for key in (1, 2)] == [["own"], ["own"]]
+
+
+def test_a_lock_is_there_only_while_it_is_used(locks: concoord.Family[concoord.Lock]) -> None:
+    with locks["a"] as first, locks["b"].holding(ttl=5):
+        assert (locks["a"].acquire(blocking=False), locks["c"].locked()) == (False, False)
+        assert [use.name for use in concoord.ps().used] == ["users['a']", "users['b']"]
+        found = concoord.get("users['a']", concoord.Lock)
+        for held in (locks, locks["a"]):
+            with pytest.raises(concoord.ObjectHeld, match="users"):
+                concoord.delete(held)
+    assert concoord.list_objects() == ["users"]
+    with found as second, concoord.MultiLock([locks["b"], locks["c"]]):
+        assert second > first
+        assert [locks[key].locked() for key in "abc"] == [True] * 3
+    assert concoord.list_objects() == ["users"]
+
+
+def test_a_rate_limiter_goes_when_it_has_filled_up(concoord_local: LocalEnsemble) -> None:
+    limits = concoord.RateLimiter.options(name="tenants").keyed(rate=1, burst=2)
+    assert [limits["a"].acquire(blocking=False) for _ in range(3)] == [True, True, False]
+    concoord_local.restart()
+    concoord_local.advance(1.9)
+    assert limits["a"].acquire(2, blocking=False) is False
+    concoord_local.advance(1.2)
+    assert concoord.list_objects() == ["tenants"]
+
+
+def test_keys_are_strings_or_integers(accounts: Any) -> None:
+    class Color(str, enum.Enum):
+        RED = "red"
+
+    assert len({accounts[key] for key in (1, "1", "'1'", "", -1, 1 << 100)}) == 6
+    assert (accounts[np.int64(1)], accounts[Color.RED]) == (accounts[1], accounts["red"])
+    for key in (True, np.True_, 1.0, None, b"1", (1,)):
+        with pytest.raises(TypeError, match="a string or an integer"):
+            accounts[key]
+
+
+def test_families_and_their_handles_travel(accounts: concoord.Family[Account]) -> None:
+    again, one = pickle.loads(pickle.dumps((accounts, accounts["a"])))
+    assert again == accounts == concoord.get("accounts") == Account.options(name="accounts").keyed(100)
+    assert one.pay(again["b"], 30) == accounts["b"]
+    ray.get(one.pay.remote(one.pay.remote(again["c"], 1), 2))
+    assert [accounts[key].balance() for key in "abc"] == [67, 130, 103]
+    queue = concoord.Queue.remote()
+    queue.put({"who": accounts["d"]})
+    assert queue.get()["who"].deposit(1) == accounts["d"].balance() == 101
+
+
+def test_an_idempotency_key_counts_once_for_each_key(accounts: concoord.Family[Account]) -> None:
+    assert [accounts[key].deposit.options(idempotency_key="gift")(5) for key in "aab"] == [105] * 3
+    assert accounts["b"].balance() == 105
+
+
+def test_a_key_begins_anew_after_its_deletion_and_ends_with_its_family(accounts: concoord.Family[Account]) -> None:
+    one = accounts["a"]
+    one.deposit(1)
+    for _ in range(2):
+        concoord.delete(one)
+    assert one.deposit(2) == 102
+    concoord.delete(accounts)
+    assert concoord.list_objects() == []
+    for use in (one.balance, lambda: one.deposit(1), lambda: concoord.delete(one)):
+        with pytest.raises(concoord.NoSuchObject):
+            use()
+
+
+def test_old_handles_reach_the_methods_of_an_upgrade(accounts: Any) -> None:
+    class Doubling(Account):
+        def double(self) -> int:
+            return self.deposit(self._balance)
+
+    old, before = accounts["a"], pickle.dumps(accounts)
+    old.deposit(1)
+    with pytest.raises(concoord.ConfigurationError, match="upgrade the family"):
+        concoord.upgrade(old, Doubling)
+    concoord.upgrade(accounts, Doubling)
+    assert [old.double(), accounts["b"].double(), pickle.loads(before)["a"].double()] == [202, 200, 404]
+
+
+def test_mistakes_are_refused_at_once(accounts: Any) -> None:
+    cls: Any = Account
+    cls.options(name="one").remote(1)
+    cls.options(name="accounts[1]").remote(1)
+    mistakes: list[tuple[Any, type[Exception], str]] = [
+        (lambda: cls.keyed(1), concoord.ConfigurationError, "needs a name"),
+        (lambda: cls.options(name="other").keyed(), TypeError, "balance"),
+        (lambda: concoord.RateLimiter.options(name="other").keyed(-1), ValueError, "rate"),
+        (cls.options(name="debts").keyed(-1)[1].balance, ValueError, "in debt"),
+        (lambda: cls.options(name="one").keyed(1), concoord.ObjectExists, "not a family"),
+        (lambda: cls.options(name="accounts", get_if_exists=True).remote(1), concoord.ObjectExists, "a family"),
+        (concoord.Lock.options(name="accounts").keyed, concoord.ObjectExists, "Account"),
+        (accounts[1].balance, concoord.ObjectExists, "not of that family"),
+        (lambda: accounts.deposit(1), AttributeError, r"family\[key\]"),
+        (lambda: accounts[2].pay(accounts, 1), TypeError, r"family\[key\]"),
+        (accounts.__enter__, TypeError, r"family\[key\]"),
+        (lambda: "a" in accounts, TypeError, "iterable"),
+    ]
+    for mistake, kind, text in mistakes:
+        with pytest.raises(kind, match=text):
+            mistake()
+    with pytest.warns(concoord.ArgumentsIgnored):
+        cls.options(name="accounts").keyed(5)

@@ -1,0 +1,67 @@
+"""Families on Ray: their handles work in tasks, and their keys outlast the leader, a crash and a deletion."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import kill, leader
+from tests.integration.waiting import until
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def test_keys_outlast_the_leader_a_crash_and_a_deletion(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    @concoord.replicated(determinism="ignore")
+    class Cell:
+        def __init__(self, value: int) -> None:
+            self.value = value
+
+        def set(self, value: int) -> None:
+            self.value = value
+
+        @concoord.readonly
+        def get(self) -> int:
+            return self.value
+
+        def crash(self) -> None:
+            ctypes.string_at(0)
+
+    @ray.remote
+    def count(locks: Any, cells: Any, times: int) -> None:
+        for turn in range(times):
+            with locks[turn % 3]:
+                cells[turn % 3].set(cells[turn % 3].get() + 1)
+
+    ensemble = own_ensemble()
+    locks = concoord.Lock.options(name="locks", ensemble=ensemble.name).keyed()
+    limits = concoord.RateLimiter.options(name="limits", ensemble=ensemble.name).keyed(rate=5, burst=10)
+    cells = Cell.options(name="cells", ensemble=ensemble.name).keyed(0)  # type: ignore[attr-defined]
+    counting = [count.remote(locks, cells, 150) for _ in range(2)]
+    with locks["held"]:
+        until(lambda: cells[0].get() > 2)
+        kill(leader(ensemble.status()))
+        assert ray.get(locks["held"].acquire.remote(blocking=False)) is False
+    ray.get(counting)
+    assert (asyncio.run(limits["a"].acquire.aio()), ray.get(locks["new"].locked.remote())) == (True, False)
+    names = ["locks", "limits", "cells", "cells[0]", "cells[1]", "cells[2]"]
+    until(lambda: concoord.list_objects(ensemble=ensemble.name) == names)
+
+    for key in ("new", 0):
+        with pytest.raises(concoord.Quarantined):
+            cells[key].crash()
+    assert [cells["new"].get(), cells[1].get(), concoord.resume(cells[0]).get()] == [0, 100, 100]
+
+    concoord.backup(tmp_path / "backup", ensemble.name)
+    concoord.delete(cells[2])
+    concoord.restore("cells[2]", source=tmp_path / "backup", ensemble=ensemble.name)
+    assert cells[2].get() == 100
+    copy = concoord.restore("cells", to="copy", source=tmp_path / "backup", ensemble=ensemble.name)
+    assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]  # type: ignore[index]

@@ -1,0 +1,345 @@
+"""A key behaves like a named object that has always existed, and takes no room while its object is as new."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import concoord_ray as concoord
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import BoundedSemaphore, Condition, RateLimiter, RLock, RWLock, Semaphore
+from concoord_ray.objects.locks import Lock
+from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, FaultKind, Resume
+from concoord_ray.protocol.messages import Reply
+from tests.machine.log import Client, Handle, Log, calling, creation, describe, error, refused, result, upgrading
+from tests.machine.restored import RestoredLog
+from tests.machine.test_quarantine import Fixed, JudgedLog, Worker, in_cents
+
+
+def family(client: Client, cls: type, *args: Any, name: str = "all") -> int:
+    return int(result(client.ask(replace(creation(cls, *args, name=name), is_family=True))).object_id)
+
+
+def of_key(family_id: int, key: int, method: str, *args: Any, given: tuple[int, ...] = (), **kwargs: Any) -> Call:
+    """Return a call of a key. The handles of the keys ``given`` are its first argument, as a list."""
+    keys = tuple((family_id, str(each)) for each in (key, *given))
+    args = ([Handle(each) for each in keys[1:]], *args) if given else args
+    return replace(calling(family_id, method, *args, **kwargs), family_keys=keys)
+
+
+def ask(client: Client, *call: Any, **more: Any) -> Any:
+    return result(client.ask(of_key(*call, **more)))
+
+
+def names(log: Log) -> list[str | None]:
+    first, second = ([info.name for info in machine.objects.every()] for machine in log.machines)
+    assert first == second
+    return first
+
+
+def id_of(log: Log, name: str) -> int:
+    info = log.machines[0].objects.find(name)
+    assert info is not None
+    return info.object_id
+
+
+@pytest.fixture
+def log() -> JudgedLog:
+    return JudgedLog()
+
+
+@pytest.fixture
+def client(log: JudgedLog) -> Client:
+    return log.open()
+
+
+_WAITS: list[dict[str, Any]] = [{}, {"blocking": False}, {"timeout": 1}]
+_TAKING = [("acquire", more) for more in (*_WAITS, {"ttl": 1})]
+_LOCK = [*_TAKING, ("acquire", {"linger": 1}), *[("release", {})] * 4, ("lost", {}), ("force_release", {})]
+_SEMAPHORE = [
+    *_TAKING,
+    *[("release", {})] * 3,
+    ("lost", {}),
+    ("value", {}),
+    *(("resize", {"value": n}) for n in (1, 2)),
+]
+_RW: list[Any] = [(f"{verb}_{mode}", {}) for verb in ("acquire", "release") for mode in ("read", "write")]
+_RATES = [("set_rate", {"rate": rate, "burst": burst}) for rate, burst in ((1, 2), (1, 2), (0, 2), (1, 3))]
+USES: list[tuple[type, tuple[Any, ...], list[Any]]] = [
+    (Lock, (), _LOCK),
+    (RLock, (), _LOCK),
+    (RWLock, (), [*_RW, ("acquire_write", {"ttl": 1}), ("lost", {})]),
+    (Semaphore, (2,), _SEMAPHORE),
+    (BoundedSemaphore, (2,), _SEMAPHORE),
+    (RateLimiter, (1, 2), [("acquire", more) for more in _WAITS] * 3 + [*_RATES, ("pause", {"seconds": 1})]),
+]
+
+
+def told(replies: list[Reply]) -> list[tuple[int, int, str]]:
+    return [(each.session, each.seq, describe(each).partition(":")[0]) for each in replies]
+
+
+@pytest.mark.parametrize(("cls", "args", "uses"), USES, ids=[each[0].__name__ for each in USES])
+def test_no_caller_can_tell_a_key_from_a_named_object(cls: type, args: tuple[Any, ...], uses: list[Any]) -> None:
+    n_dropped = 0
+    for seed in range(10):
+        rng, keyed, named = random.Random(seed), RestoredLog(), Log()
+        pairs = [(keyed.open(), named.open()) for _ in range(2)]
+        ids = family(pairs[0][0], cls, *args), result(pairs[0][1].ask(creation(cls, *args, name="one"))).object_id
+        for _ in range(40):
+            at, choice, existed = rng.randrange(2), rng.random(), len(names(keyed)) > 1
+            ours, theirs = pairs[at]
+            if choice < 0.15:
+                keyed.restore()
+                seconds = rng.choice((0.75, 3))
+                replies = keyed.pass_time(seconds), named.pass_time(seconds)
+            elif choice < 0.3:
+                replies = ours.send(CloseSession()), theirs.send(CloseSession())
+                pairs[at] = keyed.open(), named.open()
+            elif choice < 0.4:
+                replies = ours.send(Cancel(ours.seq)), theirs.send(Cancel(theirs.seq))
+            else:
+                method, more = rng.choice(uses)
+                replies = ours.send(of_key(ids[0], 1, method, **more)), theirs.send(calling(ids[1], method, **more))
+            assert told(replies[0]) == told(replies[1]), seed
+            n_dropped += existed and len(names(keyed)) == 1
+    assert n_dropped >= 3
+
+
+def test_many_keys_leave_nothing_behind_and_their_tokens_grow() -> None:
+    client = Log().open()
+    locks, limits = family(client, Lock), family(client, RateLimiter, 5, 10, name="limits")
+    before, tokens = len(client.log.machines[0].snapshot()), []
+    for key in (*range(300), 0):
+        tokens.append(ask(client, locks, key, "acquire_fenced"))
+        ask(client, limits, key, "acquire")
+        client.ask(of_key(locks, key, "release"), (1, client.seq))
+    assert (tokens, len(names(client.log))) == (sorted(set(tokens)), 302)
+    client.log.pass_time(1)
+    assert names(client.log) == ["all", "limits"]
+    assert len(client.log.machines[0].snapshot()) < before + 200
+
+
+def test_a_cancel_of_a_released_grant_does_not_free_the_next_object_of_its_key(log: JudgedLog, client: Client) -> None:
+    locks, other = family(client, Lock), log.open()
+    ask(client, locks, 1, "acquire")
+    ask(other, locks, 1, "release")
+    assert names(log) == ["all"]
+    ask(other, locks, 1, "acquire")
+    client.ask(Cancel(client.seq))
+    assert ask(client, locks, 1, "acquire", False) is False
+
+
+def test_a_holder_whose_ttl_is_over_cannot_release_the_next_holder(log: JudgedLog, client: Client) -> None:
+    locks, other = family(client, Lock), log.open()
+    ask(client, locks, 1, "acquire", ttl=1)
+    log.pass_time(2)
+    ask(other, locks, 1, "acquire")
+    assert isinstance(error(client.ask(of_key(locks, 1, "release"))), RuntimeError)
+    ask(other, locks, 1, "release")
+    assert names(log) == ["all"]
+
+
+def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, client: Client) -> None:
+    locks = family(client, Lock)
+    release = replace(of_key(locks, 1, "release"), key=CallKey("once", b""))
+    for _ in range(2):
+        ask(client, locks, 1, "acquire")
+        result(client.ask(release))
+    ask(client, locks, 1, "release")  # The second release was not executed.
+    log.pass_time(24 * 3600)
+    assert names(log) == ["all"]
+
+
+def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: Client) -> None:
+    locks = family(client, Lock)
+    making = replace(creation(Condition, Handle((locks, "1")), name="condition"), family_keys=((locks, "1"),))
+    condition = result(client.ask(making)).object_id
+    for key in range(2, 80):  # Each joins the condition's group, which is then searched for garbage.
+        ask(client, locks, 1, "acquire_all", given=(key,))
+        client.ask(of_key(locks, 1, "release_all", given=(key,)), (1, client.seq))
+    assert len(names(log)) < 60
+    client.call(condition, "acquire")
+    assert ask(client, locks, 1, "acquire", False) is False
+    client.call(condition, "release")
+    client.ask(Delete(condition))
+    assert names(log) == ["all"]
+
+
+def test_a_chain_of_locks_that_are_taken_in_pairs_leaves_few_behind() -> None:
+    client = Log().open()
+    locks = family(client, Lock)
+    for key in range(400):
+        ask(client, locks, key, "acquire_all", given=(key + 1,))
+        client.ask(of_key(locks, key, "release"), (1, client.seq))
+        client.log.decide(*(client.entry(of_key(locks, key + 1, each)) for each in ("release", "acquire", "release")))
+    assert names(client.log) == ["all"]
+    ask(client, locks, -1, "acquire_all", given=(0,))
+    for key in range(400):  # The lock -1 stays held, so that the group lives on.
+        client.log.decide(
+            client.entry(of_key(locks, key, "release"), (1, client.seq - 1)),
+            client.entry(of_key(locks, key, "acquire_all", given=(key + 1,))),
+            client.entry(of_key(locks, key, "release")),
+        )
+    group = client.log.machines[0].objects[id_of(client.log, "all[-1]")].group
+    assert len(group.objects) + len(group.deleted) < 150
+
+
+def test_a_call_that_waits_for_its_guard_still_gets_the_key_among_its_arguments(client: Client) -> None:
+    class Gate(Worker):
+        @concoord.when(lambda self: self.total)
+        def look(self, lock: Lock) -> bool:
+            return lock.locked()
+
+    locks, gate = family(client, Lock), client.create(Gate)
+    assert client.send(replace(calling(gate, "look", Handle((locks, "1"))), family_keys=((locks, "1"),))) == []
+    assert [result(each) for each in client.send(calling(gate, "add"))] == [1, False]
+
+
+def test_a_subclass_stays_unless_it_says_itself_when_it_is_as_new(log: JudgedLog, client: Client) -> None:
+    class Counting(Lock):
+        count = 0
+
+        def note(self, by: int) -> None:
+            self.count += by
+
+    class Declaring(Counting):
+        def _is_as_new(self, new: Any) -> bool:
+            return self.count == 0 and super()._is_as_new(new)
+
+    for cls in (Counting, Declaring):
+        locks = family(client, cls, name=cls.__name__)
+        for by in (0, 1):
+            ask(client, locks, by, "note", by)
+    assert names(log) == ["Counting", "Counting[0]", "Counting[1]", "Declaring", "Declaring[1]"]
+
+
+# Quarantine, upgrade and restore.
+
+
+def test_a_crash_costs_one_key_and_a_crash_in_a_first_call_costs_nothing(log: JudgedLog, client: Client) -> None:
+    workers = family(client, Worker)
+    ask(client, workers, 1, "add")
+    for key, blamed in ((2, log.machines[0].objects.next_id), (1, id_of(log, "all[1]"))):
+        assert refused(*log.blame(blamed, client.entry(of_key(workers, key, "add")))) == "Quarantined"
+    assert (names(log), log.quarantined()) == (["all", "all[1]"], {id_of(log, "all[1]")})
+    assert "upgrade('all'," in describe(client.ask(of_key(workers, 1, "add")))
+    assert ask(client, workers, 2, "add") == 1
+    client.upgrade(workers, Fixed)
+    assert [ask(client, workers, key, "add") for key in (1, 2, 3)] == [101, 101, 100]
+
+
+@pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], ids=["suspended", "frozen"])
+def test_a_quarantined_lock_stays_until_it_is_resumed(log: JudgedLog, client: Client, kind: FaultKind) -> None:
+    locks = family(client, Lock)
+    ask(client, locks, 1, "acquire")
+    log.blame(lock := id_of(log, "all[1]"), kind=kind)
+    ask(client, locks, 1, "release")
+    assert refused(client.ask(of_key(locks, 1, "acquire"))) == "Quarantined"
+    client.ask(Resume(lock))
+    assert names(log) == ["all"]
+
+
+@pytest.mark.parametrize("at_fault", ["first call", "later call", "upgrade"])
+@pytest.mark.parametrize("ending", ["resume", "upgrade"])
+def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fault: str, ending: str) -> None:
+    class Later(Worker): ...
+
+    workers, slots = family(client, Worker), {}
+    ask(client, workers, 0, "add", 1)
+    for step in ("first call", "later call"):
+        slots[step] = len(log.batches)
+        ask(client, workers, 1, "add", 1)
+    slots["upgrade"], blamed = len(log.batches), workers if at_fault == "upgrade" else id_of(log, "all[1]")
+    if at_fault == "upgrade" or ending == "resume":  # An upgrade cannot be put before another among the kept calls.
+        client.upgrade(workers, Later)
+    ask(client, workers, 2, "add", 1)
+    unrelated = client.create(Worker)
+    log.replay_with_fault(blamed, slots[at_fault])
+    assert client.call(unrelated, "add") == 1
+    if ending == "resume":
+        client.ask(Resume(blamed))
+    else:
+        client.upgrade(workers, Fixed)
+    totals = [ask(client, workers, key, "add", 0) for key in range(3)]
+    assert ([total % 99 for total in totals], log.quarantined()) == ([1, 2, 1], set())  # Fixed adds 100 for each 1.
+
+
+def test_a_replay_gives_the_same_ids_although_a_quarantined_lock_is_not_dropped(log: JudgedLog, client: Client) -> None:
+    locks = family(client, Lock)
+    ask(client, locks, 1, "acquire")
+    lock, slot = id_of(log, "all[1]"), len(log.batches)
+    for method in ("release", "acquire"):
+        ask(client, locks, 1, method)
+    later = client.create(Worker)
+    log.replay_with_fault(lock, slot)
+    assert client.call(later, "add") == 1
+    client.ask(Resume(lock))
+    assert ask(client, locks, 1, "acquire", False) is False
+
+
+def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:
+    class Needy(Fixed):
+        def __init__(self, lock: Any, more: Any) -> None: ...
+
+    workers = family(client, Worker, Handle(client.create(Lock)))
+    lonely = family(client, Worker, name="lonely")
+    for each in (workers, lonely):
+        for key in range(3):
+            ask(client, each, key, "add", key)
+            ask(client, each, key, "add_later", 1)
+        failing = upgrading(each, Fixed, lambda it: setattr(it, "total", 1 / (it.total - 2)))
+        assert isinstance(error(client.ask(failing)), ZeroDivisionError)
+        assert isinstance(error(client.ask(upgrading(each, Needy))), TypeError)
+        assert [client.upgrade(each, Fixed, in_cents) for _ in range(2)] == [2, 2]
+        log.pass_time(2)
+        assert [ask(client, each, key, "add") for key in range(4)] == [1100, 1200, 1300, 100]
+    assert ask(client, workers, 0, "acquire") is True
+    assert client.send(of_key(workers, 9, "acquire")) == []
+
+
+def test_holders_and_waiters_of_all_keys_outlast_an_upgrade(log: JudgedLog, client: Client) -> None:
+    class Other(Lock): ...
+
+    locks, waiter = family(client, Lock), log.open()
+    for key in range(3):
+        ask(client, locks, key, "acquire")
+        waiter.send(of_key(locks, key, "acquire"))
+    client.upgrade(locks, Other)
+    assert [result(each) for each in client.send(CloseSession())] == [True, True, True, None]
+
+
+def test_a_restored_key_joins_its_family_again(log: JudgedLog, client: Client) -> None:
+    workers = family(client, Worker)
+    ask(client, workers, 1, "add", 5)
+    earlier = StateMachine("here")
+    earlier.restore(log.machines[0].snapshot(), load=False)
+    client.ask(Delete(workers))
+    assert (names(log), refused(client.ask(of_key(workers, 1, "add")))) == ([], "NoSuchObject")
+    workers = family(client, Worker)
+    client.ask(
+        Resume(result(client.ask(earlier.reinstatement(earlier.objects.named()[1], "all[1]", "here"))).object_id)
+    )
+    client.upgrade(workers, Fixed)
+    assert ask(client, workers, 1, "add") == 105
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_family_is_restored_with_all_its_keys(log: JudgedLog, client: Client, is_shared: bool) -> None:
+    workers = family(client, Worker, Handle(client.create(Lock)) if is_shared else None)
+    for key in range(3):
+        ask(client, workers, key, "add", key)
+        ask(client, workers, key, "add_later", 1)
+    client.ask(Delete(id_of(log, "all[1]")))
+    earlier = StateMachine("here")
+    earlier.restore(log.machines[0].snapshot(), load=False)
+    copy = result(client.ask(earlier.reinstatement(earlier.objects.named()[0], "copy", "here"))).object_id
+    assert refused(client.ask(of_key(copy, 9, "add"))) == "Quarantined"
+    client.ask(Resume(copy))
+    assert [each for each in names(log) if each] == ["all", "all[0]", "all[2]", "copy", "copy[0]", "copy[2]"]
+    ask(client, workers, 0, "add", 5)
+    log.pass_time(2)
+    assert [ask(client, copy, key, "add", 0) for key in range(3)] == [10, 0, 12]
