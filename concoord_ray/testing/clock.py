@@ -3,6 +3,8 @@
 Once callers have waited, in real time, for as long as the next deadline is away, the clock goes to that deadline. So a
 wait takes about as long as on Ray, and other threads get as much time to end it. A shorter wait does not move the clock
 at all, so a test that skips its long waits by ``advance`` sees exact times, however many threads it has.
+
+A caller waits while it blocks in a call or awaits it, reads a ref that is not ready, or polls.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.errors import ConcoordError
@@ -25,6 +27,10 @@ _POLL_S = 0.005
 _LONGEST_POLL_NS = 2 * 10**7
 #: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
 _HOLD_NS = 2 * 10**9
+#: Callers poll if they have got this many answers in a row that they had before, and nothing new for this long.
+_POLLS, _POLLING_NS = 10, 2 * 10**9
+#: A loop that polls gets no more different answers than this.
+_MOST_ANSWERS = 1000
 #: The names of the clock's thread and of the clients' threads begin with this.
 _OUR_THREADS = "concoord-"
 
@@ -32,10 +38,45 @@ _OUR_THREADS = "concoord-"
 Wait = Callable[[], bool]
 
 
+class _Polling:
+    """Notices a loop that asks again and again, as in ``while key in cache: time.sleep(0.1)``."""
+
+    def __init__(self) -> None:
+        self._answers: set[int] = set()
+        self._n_repeats = 0
+        #: When the latest new answer came, and the latest of all; and the time after which the loop must have ended.
+        self._new_ns = self._latest_ns = self._overdue_ns = 0
+
+    def note(self, answer: Hashable) -> None:
+        """Record a question with its answer."""
+        now_ns, key = time.monotonic_ns(), hash(answer)
+        if key in self._answers:
+            self._n_repeats += 1
+        else:
+            if len(self._answers) >= _MOST_ANSWERS:
+                self._answers.clear()
+            self._answers.add(key)
+            if self.is_over():  # Otherwise the answer may be new only because the clock has moved.
+                self._new_ns = now_ns
+            self._n_repeats = 0
+        self._overdue_ns = now_ns + 2 * (now_ns - self._latest_ns) + _LONGEST_POLL_NS
+        self._latest_ns = now_ns
+
+    def forget(self) -> None:
+        """Take every later answer as new."""
+        self._answers.clear()
+        self._n_repeats = 0
+
+    def is_over(self) -> bool:
+        """Return whether nobody polls."""
+        has_begun = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
+        return not has_begun or time.monotonic_ns() > self._overdue_ns
+
+
 class Clock:
     """The time of all ensembles in one ``local()`` block.
 
-    ``note_call`` and ``note_wait`` take no lock, because a finalizer may make a call on any thread at any moment.
+    The ``note_`` methods take no lock, because a finalizer may make a call on any thread at any moment.
     """
 
     def __init__(self) -> None:
@@ -47,6 +88,7 @@ class Clock:
         #: The calls that have a timeout of their caller's, each with its deadline and its replica.
         self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
         self._waits: set[Wait] = set()
+        self._polling = _Polling()
         #: For how long callers have waited for the next deadline, and how much of that was after the latest call.
         self._waited_ns = self._quiet_ns = 0
         #: The thread that called ``hold`` last.
@@ -65,6 +107,11 @@ class Clock:
     def replicas(self) -> list[InProcessReplica]:
         """The replicas of the ensembles that are running."""
         return [replica for replica in self._replicas if not replica.client.is_closed]
+
+    @property
+    def is_executing_here(self) -> bool:
+        """Whether the calling thread is inside the state machine of one of the ensembles."""
+        return any(replica.is_executing_here for replica in self._replicas)
 
     def add(self, replica: InProcessReplica) -> None:
         """Put a new ensemble's replica on this clock."""
@@ -90,10 +137,16 @@ class Clock:
         if self._bell.empty():
             self._bell.put(None)
 
+    def note_answer(self, answer: Hashable) -> None:
+        """Record a question that was answered at once, with its answer. A caller that keeps repeating it waits."""
+        self._polling.note(answer)
+        self.note_wait(self._polling.is_over)
+
     def hold(self) -> None:
         """Forget how long callers have waited. For ``_HOLD_NS``, only a new wait of this thread moves the clock."""
         with self._moving:
             self._waited_ns, self._quiet_ns, self._holder = -_HOLD_NS, 0, threading.current_thread()
+            self._polling.forget()
 
     def advance(self, duration_ns: int) -> None:
         """Move the clock forward at once, from deadline to deadline. Raises ConcoordError if timers have raised."""
@@ -136,10 +189,12 @@ class Clock:
         therefore runs at the speed of real time instead of jumping.
         """
         before = {replica: replica.timer_errors for replica in self._replicas}
-        while self._is_waited_for() and (deadline_ns := self._next_deadline_ns()) is not None:
+        # What a caller polls for may need no deadline, such as the next permit of a rate limiter.
+        of_poll = [] if self._polling.is_over() else [self.time_ns + waited_ns]
+        while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
             self._waited_ns += waited_ns
             self._quiet_ns += waited_ns
-            waited_ns, distance_ns = 0, deadline_ns - self.time_ns
+            waited_ns, of_poll, distance_ns = 0, [], deadline_ns - self.time_ns
             if self._waited_ns < distance_ns:
                 break
             step_ns = min(self._quiet_ns, distance_ns)
@@ -155,8 +210,8 @@ class Clock:
         self._waits.difference_update([is_over for is_over in self._waits.copy() if is_over()])
         return bool(self._waits) and not self._is_closed
 
-    def _next_deadline_ns(self) -> int | None:
-        deadlines = [replica.next_deadline_ns() for replica in self.replicas]
+    def _next_deadline_ns(self, *more: int) -> int | None:
+        deadlines = [*more, *(replica.next_deadline_ns() for replica in self.replicas)]
         for call, (deadline_ns, _) in self._timeouts.copy().items():
             if call.ending is None:
                 deadlines.append(deadline_ns)

@@ -69,7 +69,7 @@ class _SteppingClient(Client):
 
     @override
     def run(self, call: PendingCall) -> None:
-        if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
+        if self.clock.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
             super().run(call)
@@ -83,7 +83,7 @@ class _SteppingClient(Client):
     @override
     def is_on_loop(self) -> bool:
         """Whether this thread runs the client's loop or is executing a call. Such a thread must not wait for a call."""
-        return super().is_on_loop or self.replica.is_executing_here
+        return super().is_on_loop or self.clock.is_executing_here
 
     @override
     def begin(self, call: PendingCall) -> None:
@@ -110,6 +110,7 @@ class _SteppingClient(Client):
         for reply in [self.replica.read(entry)] if call.readonly else self.replica.decide(entry):
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
+                self.clock.note_answer((bytes(entry.command), bytes(reply.payload)))
 
 
 class _LocalAttachment(Attachment):
@@ -155,6 +156,8 @@ class _Ensembles:
             raise ConfigurationError(_FORKED)
         if (found := self.running.get(name)) is not None:
             return found
+        if self.clock.is_executing_here:
+            raise ConfigurationError(_INSIDE)
         with self._lock:
             if name not in self.running:
                 plan = Plan(

@@ -156,7 +156,9 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
         done = [future for future in futures if future.done()]
         return has_returned or len(done) >= count or (ends_at_error and any(future.exception() for future in done))
 
-    if own and timeout != 0:
+    if own and timeout == 0:
+        own[0].clock.note_answer(tuple(future.done() for future in futures))
+    elif own:
         own[0].clock.note_wait(is_over)
     try:
         with contextlib.suppress(concurrent.futures.TimeoutError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -44,7 +45,8 @@ def outcome(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     try:
         return function(*args, **kwargs)
     except Exception as error:
-        return type(getattr(error, "cause", error)).__name__
+        classes = type(getattr(error, "cause", error)).__mro__
+        return next(each.__name__ for each in classes if not each.__name__.startswith("_"))
 
 
 def enter(block: Any) -> Any:
@@ -124,6 +126,21 @@ def a_ref_is_polled_by_waits_that_are_shorter_than_its_timeout() -> Any:
     return ray.get(ref)
 
 
+@gives(False)
+def loops_that_poll_end() -> Any:
+    cache, limiter = concoord.Map[str, int].remote(), concoord.RateLimiter.remote(rate=1 / SHORT_S, burst=1)
+    cache.set("a", 1, ttl=SHORT_S)
+    while "a" in cache:
+        time.sleep(0.002)
+    for _ in range(2):
+        while not limiter.acquire(timeout=0):
+            pass
+    ref = concoord.Event.remote().wait.remote(SHORT_S)
+    while not ray.wait([ref], timeout=0)[0]:
+        time.sleep(0.002)
+    return ray.get(ref)
+
+
 @gives((1, False))
 def refs_that_wait_are_arguments(call: Call) -> Any:
     never, timeouts = concoord.Event.remote(), concoord.Queue.remote()
@@ -186,6 +203,59 @@ def a_slow_coroutine_ends_a_wait_before_its_timeout() -> Any:
 
     items = concoord.Queue.remote()
     return asyncio.run(both())[0]
+
+
+# Grants and retries.
+
+
+@gives(["GrantLost"] * 5)
+def a_block_that_outlasts_its_grant_raises() -> Any:
+    def outlast(block: Any, end: Callable[[], Any] = lambda: never.wait(2 * SHORT_S)) -> None:
+        with block:
+            end()
+
+    async def outlast_async(block: Any) -> None:
+        async with block:
+            await never.wait.aio(2 * SHORT_S)
+
+    never, lock, jobs = concoord.Event.remote(), concoord.Lock.remote(), concoord.WorkQueue.remote(5, SHORT_S)
+    jobs.put("job")
+    return [
+        outcome(outlast, lock.holding(ttl=SHORT_S)),
+        outcome(asyncio.run, outlast_async(concoord.Semaphore.remote().holding(ttl=SHORT_S))),
+        outcome(outlast, jobs.processing()),
+        outcome(outlast, lock, lock.force_release),
+        outcome(outlast, lock, lambda: concoord.delete(lock, force=True)),
+    ]
+
+
+@gives((True, "GrantLost", False, "ObjectHeld"))
+def a_ttl_ends_unless_it_is_extended(call: Call) -> Any:
+    lock = concoord.Lock.remote()
+    call(lock.acquire, ttl=SHORT_S)
+    is_lost, too_late = call(lock.lost), outcome(call, lock.extend, LONG_S)
+    lock.acquire(ttl=LONG_S)
+    lock.extend(LONG_S)
+    return is_lost, too_late, call(lock.acquire, timeout=SHORT_S), outcome(concoord.delete, lock)
+
+
+@gives(([1, 2, 3], 1, ["job"]))
+def a_job_is_retried_after_its_delay_until_it_is_dead(call: Call) -> Any:
+    jobs, attempts = concoord.WorkQueue.remote(max_attempts=3, retry_delay=SHORT_S / 2), []
+    call(jobs.put, "job")
+    call(jobs.release, call(jobs.receive))
+    for _ in range(3):
+        attempts.append((delivery := call(jobs.receive)).attempt)
+        call(jobs.nack, delivery)
+    call(jobs.join)
+    return attempts, call(jobs.stats).dead, [letter.item for letter in call(jobs.dead_letters)]
+
+
+@gives(True)
+def a_pause_of_a_rate_limiter_ends(call: Call) -> Any:
+    limiter = concoord.RateLimiter.remote(rate=1000)
+    call(limiter.pause, SHORT_S)
+    return call(limiter.acquire)
 
 
 # Refs.

@@ -90,6 +90,17 @@ def test_refs_that_nobody_reads_any_more_leave_the_clock_alone(concoord_local: L
     assert (concoord_local.now, ray.wait(unread, timeout=0)[0]) == (began, [])
 
 
+def test_calls_that_get_new_answers_are_no_wait(concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock, "_POLLING_NS", 0)
+    began, counter = concoord_local.now, concoord.Counter.remote()
+    Alarms.remote().set(0.001)
+    for _ in range(30):
+        counter.increment()
+        assert counter.getvalue() == counter.getvalue()
+        time.sleep(0.002)
+    assert concoord_local.now == began
+
+
 def test_a_waiting_thread_does_not_finish_what_advance_has_left(
     concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -239,7 +239,11 @@ def test_a_breakpoint_stops_on_the_callers_thread_where_handles_are_refused(monk
         threads.append(threading.current_thread())
         with pytest.raises(concoord.ConfigurationError, match="inside a replicated method"):
             clock.after(0)
+        for name in ("running", "new"):
+            with pytest.raises(concoord.ConfigurationError, match="inside a replicated method"):
+                concoord.list_objects(ensemble=name)
 
+    concoord.init("running")
     threads: list[threading.Thread] = []
     clock = Clock.remote()
     monkeypatch.setattr(sys, "breakpointhook", at_the_prompt)
