@@ -149,6 +149,16 @@ def test_a_cancelled_receive_is_no_attempt_and_its_items_come_first() -> None:
     assert story.call("c", "ack", unseen[0]) is False
 
 
+def test_a_waiting_call_goes_on_when_the_one_before_it_times_out_or_is_undone() -> None:
+    story = Story(WorkQueue, maxsize=2)
+    story.call("p", "put", "a")
+    assert story.does("large", "put_many", "bc", timeout=1) == story.does("small", "put", "d") == {}
+    assert story.waits_for(1).keys() == {"large", "small"}
+    story.does("first", "receive_many", 2)
+    story.does("second", "receive")
+    assert brief(story.cancel("first")) == {"second": ("a", 1)}
+
+
 def test_a_cancelled_put_removes_the_items_that_were_not_delivered() -> None:
     story = RestoredStory(WorkQueue, retry_delay=0)
     story.does("p", "put_many", "abc")
@@ -425,23 +435,30 @@ class Model:
         self.deliveries: list[Delivery[int]] = []
         #: The puts that wait for room, by caller: the jobs and their delay.
         self.puts: dict[str, tuple[list[Job], int]] = {}
+        #: The caller and the jobs of the last put that was answered, until it is cancelled.
+        self.last_put: tuple[str, list[Job]] | None = None
         #: What the real queue has answered in this step, and the model has not accounted for yet.
         self.told: dict[str, Any] = {}
         self.now_s = 0
 
     def step(self) -> None:
         steps = (self.put, self.receive) * 3 + (self.cancel_put, self.ack, self.nack, self.release, self.extend)
-        self.rng.choice((*steps, self.remove, self.end, self.wait, self.redrive, self.configure))()
-        for who, (jobs, delay_s) in list(self.puts.items()):
-            if len(self.having("ready", "delayed")) + len(jobs) > self.maxsize:
-                break
-            del self.puts[who]
-            for job, job.id in zip(jobs, self.told.pop(who), strict=True):
-                self.enqueue(job, delay_s)
+        self.rng.choice((*steps, self.undo_put, self.remove, self.end, self.wait, self.redrive, self.configure))()
+        self.admit()
         assert self.told == {}
         counts = tuple(len(self.having(state)) for state in ("ready", "delayed", "out", "dead", "done"))
         assert astuple(self.story.read("stats")) == counts
         assert {each.id for each in self.story.read("dead_letters")} == {job.id for job in self.having("dead")}
+
+    def admit(self) -> None:
+        """Add the jobs of the waiting puts, in order, until one does not fit. The real queue must have done so."""
+        for who, (jobs, delay_s) in list(self.puts.items()):
+            if len(self.having("ready", "delayed")) + len(jobs) > self.maxsize:
+                break
+            del self.puts[who]
+            self.last_put = who, jobs
+            for job, job.id in zip(jobs, self.told.pop(who), strict=True):
+                self.enqueue(job, delay_s)
 
     def having(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
@@ -470,6 +487,14 @@ class Model:
         for who in list(self.puts)[:1]:
             del self.puts[who]
             self.told |= self.rng.choice((self.story.cancel, self.story.end))(who)
+
+    def undo_put(self) -> None:
+        if self.last_put is not None:
+            (who, jobs), self.last_put = self.last_put, None
+            self.told |= self.story.cancel(who)
+            for job in jobs:
+                if job.state in ("ready", "delayed") and job.attempts == 0:
+                    job.state = "removed"
 
     def receive(self) -> None:
         who, n, detach = self.rng.choice("ab"), self.rng.randint(1, 3), self.rng.random() < 0.3
@@ -548,7 +573,7 @@ class Model:
         return job if is_current else None
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(12))
 def test_random_calls_agree_with_a_model(seed: int) -> None:
     model = Model(seed)
     for _ in range(120):
