@@ -137,7 +137,8 @@ class Method(Generic[P, R]):
         object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe. A
         key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
         IdempotencyError if its key was used for another method or other arguments. For a method that can wait or that
-        acquires something, such as ``acquire``, ``options`` itself raises IdempotencyError.
+        acquires something, such as ``acquire``, ``options`` itself raises IdempotencyError. A queue's ``put`` does take
+        a key, and uses it up only if it adds its item.
 
         **With a** ``timeout``, a call that has no reply after so many seconds is cancelled.
 
