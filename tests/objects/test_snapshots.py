@@ -11,9 +11,11 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
+from typing_extensions import override
 
 from concoord_ray import objects
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.commands import (
     EDITION,
@@ -130,9 +132,10 @@ def _receipt(rng: random.Random) -> dict[str, Any]:
     return {"delivery": rng.randint(0, 1)}
 
 
-class NumberedWork(objects.WorkQueue[Any]):
+class NumberedWork(WorkQueue[Any]):
     """Takes the place of a delivery among those in flight for its receipt, which a random log could not guess."""
 
+    @override
     def _find(self, delivery: Any) -> Any:
         return super()._find([*self._in_flight, "over", "over"][delivery])
 

@@ -457,7 +457,8 @@ class Model:
                 break
             del self.puts[who]
             self.last_put = who, jobs
-            for job, job.id in zip(jobs, self.told.pop(who), strict=True):
+            for job, item_id in zip(jobs, self.told.pop(who), strict=True):
+                job.id = item_id
                 self.enqueue(job, delay_s)
 
     def having(self, *states: str) -> list[Job]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.objects import WorkQueue
+from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, CallKey
 from tests.sim.workload import Ask, EndSession, Script, Scripts, Sleep
