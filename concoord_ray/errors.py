@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from threading import BrokenBarrierError as BrokenBarrierError  # noqa: PLC0414  # Exported from here too.
+from typing import Any
 
 if sys.version_info >= (3, 13):
     from queue import ShutDown as ShutDown  # noqa: PLC0414
@@ -154,6 +155,18 @@ class ResultTooLarge(FrameTooLarge):
     A retry executes the method again, unless the call has an idempotency key. A retry with a key also raises this error
     if the result of the first call was dropped because of ``max_idempotency_bytes``.
     """
+
+
+class UnreadableValue(ConcoordError):
+    """This process cannot unpickle a value that it was sent, for example because it lacks the value's library.
+
+    If a call raises this error, the call **was executed**, and its changes stay. A ``Delivery``, a ``DeadLetter`` and a
+    ``Change`` arrive all the same, and raise it only when their ``item`` or ``value`` is read.
+    """
+
+    #: If only some of a container's values are at fault, as in ``get_many``: the whole result, with an UnreadableValue
+    #: in place of each of them. Otherwise None.
+    result: Any = None
 
 
 class ProtocolViolation(ConcoordError):

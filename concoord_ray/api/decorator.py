@@ -37,7 +37,7 @@ from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, or_default
 from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
-from concoord_ray.client.calls import GIVES_BACK, current_owner
+from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked, stand_in
 from concoord_ray.cluster.environment import differing_libraries
@@ -46,7 +46,7 @@ from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
-from concoord_ray.pickling.values import encode, encode_arguments, encode_class, family_keys
+from concoord_ray.pickling.values import encode, encode_class, family_keys
 from concoord_ray.pickling.versions import (
     PYTHON,
     OtherPython,
@@ -188,7 +188,7 @@ class ReplicatedClass(Generic[P, H_co]):
     def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool = False) -> Create:
         described = _encoded_class(self._cls)
         used: list[Any] = []
-        encoded = encode_arguments(args, kwargs, used)
+        encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),

@@ -30,6 +30,7 @@ from concoord_ray.cluster.attachment import Attachment, attachment_to, attachmen
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, family_keys
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
@@ -79,6 +80,7 @@ class Method(Generic[P, R]):
         "_name",
         "_object_id",
         "_owner",
+        "_stored",
         "_timeout_s",
     )
     __doc__ = _Doc(__doc__)
@@ -98,6 +100,7 @@ class Method(Generic[P, R]):
         self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.subscript),) if info.subscript else ()
         self._name = name
         self._flags = flags
+        self._stored = info.about.stores.get(name, ())
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
         self._key = key
         self._timeout_s = timeout_s
@@ -240,9 +243,16 @@ class Method(Generic[P, R]):
         used.append(self._handle)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False)
-        if values and self._key is not None:
-            return start_for_ref(attachment, call, values, used, functools.partial(self._key_of_values, args, kwargs))
+        if values:
+            return start_for_ref(attachment, call, values, used, functools.partial(self._with_values, args, kwargs))
         return start_for_ref(attachment, call, values, used)
+
+    def _with_values(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
+    ) -> tuple[list[Any], CallKey | None]:
+        """Return what to send for the ``values`` of a call's ``Placeholder`` arguments, and the call's key."""
+        key = None if self._key is None else self._key_of_values(args, kwargs, values)
+        return seal_values(self._stored, args, kwargs, values), key
 
     def _key_of_values(self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]) -> CallKey:
         """Return the ``CallKey`` of a call, with each ``Placeholder`` argument replaced by its item of ``values``.
@@ -275,7 +285,7 @@ class Method(Generic[P, R]):
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         used = [] if used is None else used
-        encoded = sent_arguments(self._flags, args, kwargs, used)
+        encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
         needed = family_keys(used, self._family_keys) if used else self._family_keys
         return Call(self._object_id, self._name, owner, encoded, (), key, None, needed)

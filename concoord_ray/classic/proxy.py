@@ -32,7 +32,7 @@ from concoord_ray.client.calls import current_owner, name_callers_by, sent_argum
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
-from concoord_ray.pickling.values import Reference, encode, encode_arguments
+from concoord_ray.pickling.values import Reference, encode
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
@@ -206,7 +206,11 @@ class _ProxiedObject(NamedTuple):
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        return Call(self.info.object_id, method, owner, sent_arguments(self.info.methods.get(method, 0), args, kwargs))
+        return Call(self.info.object_id, method, owner, self.arguments(method, args, kwargs))
+
+    def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Encode the arguments of a method, or of the constructor."""
+        return sent_arguments(self.info.methods.get(method, 0), self.info.about.stores.get(method, ()), args, kwargs)
 
 
 class Proxy(ObjectManager, Reference):
@@ -252,7 +256,7 @@ class Proxy(ObjectManager, Reference):
         Calls that wait in the object fail with NoSuchObject. If the constructor raises, nothing has changed.
         Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object.
         """
-        arguments = encode_arguments(args, kwargs)
+        arguments = self._concoord_target.arguments("__init__", args, kwargs)
         self._concoord_ask(
             lambda target, client: client.call(Construct(target.info.object_id, current_owner(), arguments))
         )

@@ -25,7 +25,8 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
-from concoord_ray.pickling.values import decode, encode_arguments, mentions_objects
+from concoord_ray.pickling.sealed import decode_result, seal_arguments
+from concoord_ray.pickling.values import encode_arguments, mentions_objects
 from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
@@ -36,6 +37,7 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Outcome,
     Refusal,
+    StoredParameter,
     decode_plain,
     decode_refusal,
     encode_message,
@@ -44,7 +46,6 @@ from concoord_ray.protocol.deliveries import receipt_of
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.wire import Result
-from concoord_ray.runtime.introspection import text_of
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
@@ -230,8 +231,16 @@ class PendingCall:
         return result
 
 
-def sent_arguments(flags: int, args: tuple[Any, ...], kwargs: dict[str, Any], used: list[Any] | None = None) -> bytes:
-    """Encode the arguments for a method with these flags, and append any handles among them to ``used``."""
+def sent_arguments(
+    flags: int,
+    stored: tuple[StoredParameter, ...],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    used: list[Any] | None = None,
+) -> bytes:
+    """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``."""
+    if stored:
+        args, kwargs = seal_arguments(stored, args, kwargs)
     if flags & _BY_RECEIPT:
         args, kwargs = tuple(map(receipt_of, args)), {name: receipt_of(each) for name, each in kwargs.items()}
     return encode_arguments(args, kwargs, used)
@@ -259,20 +268,8 @@ def unpack(ending: Ending) -> Any:
     if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
-        return value_of(ending.payload, make_handle)
+        return decode_result(ending.payload, make_handle)
     raise error_of(ending.outcome, ending.payload, make_handle)
-
-
-def value_of(payload: bytes, handles: MakeHandle) -> Any:
-    """Decode a result with this process's own classes."""
-    try:
-        return decode(payload, handles)
-    except (Exception, SystemExit, GeneratorExit) as error:  # Raised by a user's class; it must not end the process.
-        raise ConcoordError(
-            f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: "
-            f"{type(error).__name__}: {text_of(error)}. Do not repeat the call for its result; let the method return "
-            f"what can be unpickled here, or make its classes importable here."
-        ) from error
 
 
 def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
@@ -319,7 +316,7 @@ def handles_in(reply: Reply) -> list[Any]:
 
     if reply.outcome == Outcome.VALUE:
         with contextlib.suppress(ConcoordError):  # It cannot be decoded here, which ``ray.get`` reports.
-            value_of(reply.payload, make)
+            decode_result(reply.payload, make)
     else:
         error_of(reply.outcome, reply.payload, make)
     return found
@@ -363,7 +360,7 @@ def _decoded(result: Result, token: object) -> Any:
     if token is not None:
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
-        return value_of(result.payload, handles)
+        return decode_result(result.payload, handles)
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))
 
 

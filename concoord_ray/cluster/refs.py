@@ -63,8 +63,8 @@ _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
 #: ``_UNSEEN`` counts as unseen.
 _SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
 
-#: Returns a call's idempotency key, given the values of the refs among its arguments.
-KeyOfValues = Callable[[list[Any]], "CallKey | None"]
+#: Takes the values of the refs among a call's arguments. Returns them as they are to be sent, and the idempotency key.
+WithValues = Callable[[list[Any]], tuple[list[Any], "CallKey | None"]]
 
 
 def start_for_ref(
@@ -72,7 +72,7 @@ def start_for_ref(
     call: PendingCall,
     arguments: Sequence[ray.ObjectRef[Any]],
     handles: list[Any],
-    key_of: KeyOfValues = lambda _: None,
+    prepare: WithValues = lambda values: (values, None),
 ) -> ray.ObjectRef[Any]:
     """Start a call, once the refs among its ``arguments`` have values, and return the ref for its result.
 
@@ -94,7 +94,7 @@ def start_for_ref(
         window.enter(call)
         made = None if attachment.make_ref is None else attachment.make_ref(call, finished)
         if arguments:
-            _begin_with_values(client, call, arguments, handles, key_of)
+            _begin_with_values(client, call, arguments, handles, prepare)
         elif made is not None:
             client.begin(call)
         elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and attachment.own_refs is not None:
@@ -204,7 +204,7 @@ def _is_unseen(error: BaseException | None) -> bool:
 
 
 def _begin_with_values(
-    client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any], key_of: KeyOfValues
+    client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any], prepare: WithValues
 ) -> None:
     """Start a call when the refs among its arguments have resolved. If one fails, the call fails with its error."""
     client.on_loop(client.tracker.set_timer, call)
@@ -213,8 +213,8 @@ def _begin_with_values(
 
     def begin() -> None:
         try:
-            results = [future.result() for future in futures]
-            values, key = tuple(encode(each, handles) for each in results), key_of(results)
+            results, key = prepare([future.result() for future in futures])
+            values = tuple(encode(each, handles) for each in results)
         except BaseException as error:  # Whatever the task raised, or the pickling of its value.
             cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
             client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))

@@ -681,6 +681,15 @@ class Calls(Host):
         kept = [each.instance for each in group.objects.values()] + [each.instance() for each in group.deleted.values()]
         return copy.deepcopy(value, {identity(each): each for each in kept})
 
+    @override
+    def is_object(self, object_id: int, instance: Any) -> bool:
+        record = self.state.objects.record(object_id)
+        return record is not None and record.instance is instance
+
+    @override
+    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
+        return self.state.objects.unseal(object_id, sealed, for_good=for_good)
+
 
 @functools.lru_cache(maxsize=16)
 def _place_of_ids(ensemble: str) -> int:

@@ -28,6 +28,9 @@ from concoord_ray.objects.bases import (
     ShippedContainer,
     ShippedPrimitive,
 )
+from concoord_ray.pickling.sealed import SealedValue, for_reader, opened
+from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -35,6 +38,7 @@ from concoord_ray.runtime.methods import (
     blocking,
     gives_back,
     readonly,
+    stores,
     takes,
     undoable,
 )
@@ -91,6 +95,7 @@ class _TakenItems(NamedTuple):
 
 
 @stored("Queue")
+@stores(item=Shape.WHOLE, items=Shape.EACH)
 class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
@@ -309,8 +314,17 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         effects = current().effects
         effects.changing()
         items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
+        try:  # A call that has waited is answered directly, whichever method parked it.
+            values = [item.value if isinstance(call, Waiter) else self._for_reader(item.value) for item in items]
+        except BaseException:  # A user's method asks for an item that cannot be unpickled.
+            for item in items:
+                self._put_back(item)
+            raise
         effects.granted(call.session, call.seq, self, _TakenItems(items))
-        return items[0].value if most is None else [item.value for item in items]
+        return values[0] if most is None else values
+
+    def _for_reader(self, value: Any) -> Any:
+        return for_reader(self, value)
 
     def _put_back(self, item: _QueueItem) -> None:
         if item.is_withdrawn or self._is_drained:
@@ -344,7 +358,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         try:
             self._put(putter, putter.note)
         except BaseException as error:  # Comparing the putter's items may raise; see ``_put``.
-            if is_out_of_memory(error):
+            if _is_this_replicas(error):
                 raise
             self._putters.wake(putter, Raised(error))
         else:
@@ -380,9 +394,14 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         try:
             return self._index(item)
         except BaseException as error:  # Not the fault of the present caller.
-            if is_out_of_memory(error):
+            if _is_this_replicas(error):
                 raise
             return 0
+
+
+def _is_this_replicas(error: BaseException) -> bool:
+    """Return whether an error depends on this replica's memory or libraries, so that it must not decide anything."""
+    return is_out_of_memory(error) or type(error) is MissingCode
 
 
 @stored("LifoQueue")
@@ -396,16 +415,55 @@ class LifoQueue(Queue[T]):
         return item
 
 
-@stored("PriorityQueue")
+@stored("PriorityQueue", version=2)
+@stores(item=Shape.AFTER_FIRST, items=Shape.EACH_AFTER_FIRST)
 class PriorityQueue(Queue[T]):
     """Like ``Queue``, but the smallest item is taken first, and equal items in the order in which they were put.
 
     Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``
-    of the later item, which is not added.
+    of the later item, which is not added. The replicas unpickle the later fields of a tuple only if the earlier ones
+    are equal to those of another item.
     """
+
+    #: Whether an item has ever had a sealed field. Until then Python can compare the items by itself.
+    _has_sealed = False
 
     @override
     def _index(self, item: _QueueItem) -> int:
-        first = bisect_left(self._items, item.value, key=_value)
-        last = bisect_right(self._items, item.value, first, key=_value)
+        if _is_partly_sealed(item.value):
+            self._has_sealed = True
+        key: Any = self._rank if self._has_sealed else _value
+        first = bisect_left(self._items, key(item), key=key)
+        last = bisect_right(self._items, key(item), first, key=key)
         return bisect_left(self._items, item.number, first, last, key=_number)
+
+    def _rank(self, item: _QueueItem) -> _Rank:
+        return _Rank(item.value, self.object_id)
+
+    @override
+    def _for_reader(self, value: Any) -> Any:
+        return tuple(for_reader(self, field) for field in value) if _is_partly_sealed(value) else value
+
+
+def _is_partly_sealed(value: Any) -> bool:
+    return type(value) is tuple and SealedValue in map(type, value)
+
+
+class _Rank:
+    """Compares an item of a ``PriorityQueue`` as Python would, and opens only the fields that the comparison needs."""
+
+    __slots__ = ("_object_id", "_value")
+
+    def __init__(self, value: Any, object_id: int) -> None:
+        self._value = value
+        self._object_id = object_id
+
+    def __lt__(self, other: _Rank) -> Any:
+        ours, theirs = self._value, other._value
+        if not (isinstance(ours, tuple) and isinstance(theirs, tuple) and tuple in (type(ours), type(theirs))):
+            return ours < theirs
+        for pair in zip(ours, theirs, strict=False):
+            left, right = opened(pair[0], self._object_id), opened(pair[1], self._object_id)
+            if not (left is right or left == right):
+                return left < right
+        return len(ours) < len(theirs)

@@ -17,10 +17,12 @@ from typing_extensions import TypeVar, override
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.history import Watchable
+from concoord_ray.pickling.sealed import for_reader, opened
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, current
-from concoord_ray.runtime.methods import readonly
+from concoord_ray.runtime.methods import readonly, stores
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 
@@ -66,6 +68,7 @@ class Counter(Shipped):
 
 
 @stored("AtomicReference")
+@stores(value=Shape.WHOLE, update=Shape.WHOLE)
 class AtomicReference(Watchable[None, V]):
     """One value of any picklable type, None by default."""
 
@@ -79,7 +82,7 @@ class AtomicReference(Watchable[None, V]):
     @readonly
     def get(self) -> V:
         """Return the value."""
-        return self._value
+        return for_reader(self, self._value)
 
     @method
     def set(self, value: V) -> None:
@@ -89,12 +92,14 @@ class AtomicReference(Watchable[None, V]):
     @method
     def get_and_set(self, value: V) -> V:
         """Set the value, and return the old one."""
-        return self._swap(value)
+        old = for_reader(self, self._value)
+        self._swap(value)
+        return old
 
     @method
     def compare_and_set(self, expect: V, update: V) -> bool:
         """Set the value to ``update`` if it equals ``expect``, by ``==``, and return whether it did."""
-        if self._value != expect:
+        if opened(self._value) != expect:
             return False
         self._swap(update)
         return True
@@ -111,7 +116,7 @@ class AtomicReference(Watchable[None, V]):
     @method
     def get_and_alter(self, function: Callable[[V], V]) -> V:
         """Set the value to ``function(value)``, and return the old one. The function must be deterministic."""
-        return self._swap(self._apply(function))
+        return opened(self._swap(self._apply(function)))
 
     @method
     def apply(self, function: Callable[[V], Any]) -> Any:
@@ -124,7 +129,7 @@ class AtomicReference(Watchable[None, V]):
     def _apply(self, function: Callable[[V], Any]) -> Any:
         if self._history is not None:
             self._history.protect_latest()
-        return function(self._value)
+        return function(opened(self._value))
 
     def _swap(self, value: V) -> V:
         before, self._value = self._value, self._checked(value)
@@ -141,6 +146,7 @@ class AtomicReference(Watchable[None, V]):
 
 
 @stored("AtomicLong")
+@stores()
 class AtomicLong(AtomicReference[int]):
     """An integer of any size. Setting anything else raises TypeError, and changes nothing."""
 
@@ -184,6 +190,7 @@ class AtomicLong(AtomicReference[int]):
 
 
 @stored("Map")
+@stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
 class Map(Watchable[K, V], KeepsTimes):
     """A dict whose items may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
 
@@ -217,7 +224,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def get(self, key: K, default: V | None = None) -> V | None:
         """Return the value of ``key``, or ``default`` if there is none."""
-        return self._items[key] if self._has(key) else default
+        return for_reader(self, self._items[key] if self._has(key) else default)
 
     @method
     @readonly
@@ -229,13 +236,14 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def contains_value(self, value: V) -> bool:
         """Return whether any item has this value, by ``==``."""
-        return any(each == value for _, each in self._live())
+        wanted = opened(value)
+        return any(opened(each) == wanted for _, each in self._live())
 
     @method
     @readonly
     def get_all(self, keys: Iterable[K]) -> dict[K, V]:
         """Return a dict with the items for these keys. Missing keys are left out."""
-        return {key: self._items[key] for key in keys if self._has(key)}
+        return {key: for_reader(self, self._items[key]) for key in keys if self._has(key)}
 
     @method
     @readonly
@@ -260,13 +268,13 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def values(self) -> list[V]:
         """Return all values."""
-        return [value for _, value in self._live()]
+        return [for_reader(self, value) for _, value in self._live()]
 
     @method
     @readonly
     def items(self) -> list[tuple[K, V]]:
         """Return all items, as (key, value) pairs."""
-        return self._live()
+        return [(key, for_reader(self, value)) for key, value in self._live()]
 
     @method
     def set(self, key: K, value: V, ttl: float | None = None) -> None:
@@ -288,14 +296,14 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def put_if_absent(self, key: K, value: V, ttl: float | None = None) -> V | None:
         """If ``key`` is missing, set its value and return None. Otherwise return the existing value."""
-        return self._items[key] if self._has(key) else self._put(key, value, ttl)
+        return for_reader(self, self._items[key]) if self._has(key) else self._put(key, value, ttl)
 
     @method
     def setdefault(self, key: K, default: Any = None, ttl: float | None = None) -> V:
         """Return the value of ``key``, after setting it to ``default`` if the key is missing."""
         if not self._has(key):
             self._put(key, default, ttl)
-        return self._items[key]
+        return for_reader(self, self._items[key])
 
     @method
     def replace(self, key: K, value: V, ttl: float | None = None) -> V | None:
@@ -305,7 +313,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None) -> bool:
         """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
-        if not self._has(key) or self._items[key] != old:
+        if not self._has(key) or opened(self._items[key]) != old:
             return False
         self._put(key, new, ttl)
         return True
@@ -326,12 +334,12 @@ class Map(Watchable[K, V], KeepsTimes):
         If the key is missing, return ``default``, or raise KeyError without one.
         """
         if self._has(key):
-            value = self._items[key]
+            value = for_reader(self, self._items[key])
             self._drop(key)
             return value
         if default is _MISSING:
             raise KeyError(key)
-        return cast("V", default)
+        return cast("V", for_reader(self, default))
 
     @method
     def remove(self, key: K) -> V | None:
@@ -341,7 +349,7 @@ class Map(Watchable[K, V], KeepsTimes):
     @method
     def remove_if_same(self, key: K, value: V) -> bool:
         """Remove ``key`` if its value equals ``value``, by ``==``, and return whether it did."""
-        if not self._has(key) or self._items[key] != value:
+        if not self._has(key) or opened(self._items[key]) != opened(value):
             return False
         self._drop(key)
         return True
@@ -369,7 +377,7 @@ class Map(Watchable[K, V], KeepsTimes):
     def __getitem__(self, key: K) -> V:
         if not self._has(key):
             raise KeyError(key)
-        return self._items[key]
+        return for_reader(self, self._items[key])
 
     def __setitem__(self, key: K, value: V) -> None:
         self.set(key, value)
@@ -396,7 +404,7 @@ class Map(Watchable[K, V], KeepsTimes):
         return [(key, value) for key, value in self._items.items() if self._expiry.get(key, time + 1) > time]
 
     def _put(self, key: K, value: V, ttl: float | None) -> V | None:
-        before = self._items[key] if self._has(key) else None
+        before = for_reader(self, self._items[key]) if self._has(key) else None
         self._write(key, value, _checked_ttl(ttl))
         return before
 

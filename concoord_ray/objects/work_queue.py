@@ -40,7 +40,8 @@ from concoord_ray.objects.arguments import (
 )
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
-from concoord_ray.protocol.commands import FIRST_EDITION
+from concoord_ray.protocol.carried import carried
+from concoord_ray.protocol.commands import FIRST_EDITION, Shape
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
@@ -52,6 +53,7 @@ from concoord_ray.runtime.methods import (
     by_receipt,
     gives_back,
     readonly,
+    stores,
     takes,
     undoable,
     with_block,
@@ -212,6 +214,7 @@ def _token_of(receipt: str) -> int:
 
 
 @stored("WorkQueue", version=2)
+@stores(item=Shape.WHOLE, items=Shape.EACH)
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
 
@@ -533,6 +536,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return list(islice(self._dead.values(), None if n is None else at_least_one(n)))
 
     @method
+    @by_receipt
     def redrive(self, letters: Iterable[DeadLetter[T] | int] | None = None) -> int:
         """Put dead letters back at the end of the queue, and return how many. Their attempts count from 1 again.
 
@@ -541,12 +545,13 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """
         if self._is_drained:
             raise no_more_puts()
-        items = [_WorkItem(letter.id, letter.item, letter.priority) for letter in self._take_dead(letters)]
+        items = [_WorkItem(letter.id, carried(letter), letter.priority) for letter in self._take_dead(letters)]
         self._enqueue(items, 0)
         self._serve()
         return len(items)
 
     @method
+    @by_receipt
     def discard_dead_letters(self, letters: Iterable[DeadLetter[T] | int] | None = None) -> int:
         """Delete dead letters, and return how many. ``letters`` are dead letters or their ids; the default is all."""
         return len(self._take_dead(letters))

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.tracebacks import format_traceback
-from concoord_ray.pickling.values import decode, encode, rebuild_error
+from concoord_ray.pickling.values import decode, encode, rebuild_error, why_unreadable
 from concoord_ray.runtime.introspection import ADDRESS, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 
@@ -122,8 +122,8 @@ def _decoded(encoded: _SentException, resolve: Callable[[str, Any], Any]) -> Bas
             error = _rebuilt(*decode(encoded.parts, resolve), members=members)
         except (Exception, SystemExit, GeneratorExit) as another:
             error = RuntimeError(
-                f"The method raised an exception that cannot be unpickled in this process "
-                f"({type(another).__name__}: {text_of(another)}):\n{encoded.traceback.rstrip()}"
+                f"The method raised an exception that cannot be unpickled in this process: "
+                f"{why_unreadable(another)}\n{encoded.traceback.rstrip()}"
             )
     _CAUSE.__set__(error, RemoteTraceback(encoded.traceback))
     return error

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType, resolve_bases
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
@@ -67,6 +67,7 @@ from concoord_ray.pickling.versions import (
     version_of,
     where_used,
 )
+from concoord_ray.protocol.carried import Closed
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.families import FamilyKey
@@ -81,7 +82,13 @@ _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[st
 
 
 class MissingCode(ImportError):
-    """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module."""
+    """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module.
+
+    The message is written for a replica. A caller words its own, with ``why_unreadable``.
+    """
+
+    #: What could not be imported, and why.
+    what = why = ""
 
 
 class Reference:
@@ -199,7 +206,7 @@ Objects = Mapping[int, tuple[str, Any]]
 
 
 class _ClassPickler(CodePickler):
-    """Pickles a value for another process. Unlike ``_Pickler``, it does not use cached pickles of classes."""
+    """Pickles a value for another process. Unlike ``ValuePickler``, it uses no cached pickles of classes."""
 
     #: The object that was pickled last. After an error it is the one at fault.
     last: Any = None
@@ -213,6 +220,8 @@ class _ClassPickler(CodePickler):
         self.last = obj
         if identity(obj) in self._objects:
             return _handle_of, self._objects[identity(obj)]
+        if issubclass(type(obj), Closed):
+            return obj.reduce_to_send()
         return super().reducer_override(obj)
 
     @cached_property
@@ -258,7 +267,7 @@ def _is_pythons(function: FunctionType) -> bool:
     return str(function.__globals__.get("__name__")).partition(".")[0] in sys.stdlib_module_names
 
 
-class _Pickler(_ClassPickler):
+class ValuePickler(_ClassPickler):
     """Pickles a value for another process.
 
     It caches the pickles of classes, since one class takes as long to pickle as a hundred instances.
@@ -270,9 +279,13 @@ class _Pickler(_ClassPickler):
         if cached is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
             version = version_of(obj)
             encoded = cached[1] if cached is not None and cached[0] is version else encode_class(obj)
-            if len(encoded) <= _MAX_CACHED_CLASS_BYTES:
-                return _class_of, (tuple(version), encoded)
+            if (instead := self._in_place_of_class(version, encoded)) is not None:
+                return _class_of, (tuple(version), instead)
         return super()._reduce_code(obj)
+
+    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+        """Return what to write for a class whose cached pickle is ``encoded``, or None to pickle the class again."""
+        return encoded if len(encoded) <= _MAX_CACHED_CLASS_BYTES else None
 
 
 #: A class whose pickle is larger than this is not sent as a cached pickle. It is pickled together with the value, so
@@ -337,8 +350,24 @@ def imported(module: str, name: str = "") -> Any:
         return attrgetter(name)(found) if name else found
     except (ImportError, AttributeError) as error:
         what = f"{module}.{name}" if name else module
-        why = error if isinstance(error, ImportError) else f"{module} has no such name"
-        raise MissingCode(f"{what} cannot be imported here: {why}", name=module) from error
+        why = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
+        missing = MissingCode(
+            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or start the ensemble with "
+            f"a runtime_env that has it",
+            name=module,
+        )
+        missing.what, missing.why = what, why
+        raise missing from error
+
+
+def why_unreadable(error: BaseException) -> str:
+    """Return sentences that say why a caller could not unpickle a value, given the error that unpickling raised."""
+    if type(error) is MissingCode:
+        return (
+            f"{error.what} cannot be imported in the caller: {error.why}. Install it where the caller runs, or add it "
+            f"to the caller's runtime_env."
+        )
+    return f"{type(error).__name__}: {text_of(error).rstrip('.')}."
 
 
 #: Replacements for functions that a pickle calls, by the module and name of the replaced function.
@@ -388,9 +417,11 @@ class Finder:
             return self._resolve
         return self._makers.get((found.__module__, found.__name__), found)
 
-    def _class_of(self, version: tuple[Any, ...], encoded: bytes) -> Any:
+    def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
         known = self._makers[KNOWN](Version(*version))
-        return Unpickler(io.BytesIO(encoded), self._makers, self._resolve).load() if known is None else known
+        if known is not None:
+            return known
+        return Unpickler(io.BytesIO(encoded() if callable(encoded) else encoded), self._makers, self._resolve).load()
 
 
 class Unpickler(pickle.Unpickler):
@@ -433,8 +464,8 @@ def came_by_value(cls: type) -> bool:
     return sent_version(cls) is not None or has_class_id(cls)
 
 
-class _OwnTypes:
-    """Replaces the classes in a result by the caller's own classes.
+class OwnTypes:
+    """Unpickles results, and replaces the classes in them by the caller's own classes.
 
     Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
     instance of that class, whatever its version is, provided that the value fits into its fields.
@@ -443,44 +474,64 @@ class _OwnTypes:
     version, among the subclasses of their base class.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
+        self._more_makers = more_makers
+        #: The classes that earlier pickles have led to, by ``Version.id``. Finding one again would be slow.
+        self._found: dict[Any, type] = {}
         #: Classes that were created here and do not have their attributes yet.
         self._empty: dict[type, Version] = {}
         #: The caller's classes whose fields differ from those of the received class, by full name.
-        self.edited: dict[str, type] = {}
+        self._edited: dict[str, type] = {}
 
-    def makers(self) -> Makers:
+    def load(self, data: bytes, resolve: Callable[[Any, Any], Any]) -> Any:
+        """Unpickle a value. ``resolve`` is as for ``Finder``."""
+        result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
+        if not self._edited:
+            return result
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
+
+    def _makers(self) -> Makers:
         return {
-            KNOWN: lambda version: self._if_alike(version, _named_class(*version.full_name.partition(":")[::2])),
+            **self._more_makers(),
+            KNOWN: self._known,
             pickled_name(make_empty_class): self._new_class,
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
             pickled_name(fill_class): self._fill,
         }
 
-    def converted(self, value: Any) -> Any:
+    def _known(self, version: Version) -> Any:
+        found = self._found.get(version.id)
+        if found is None:
+            found = self._if_alike(version, _named_class(*version.full_name.partition(":")[::2]))
+        return found
+
+    def _converted(self, value: Any) -> Any:
         """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
         version = sent_version(type(value))
-        own = None if version is None else self.edited.get(version.full_name)
+        own = None if version is None else self._edited.get(version.full_name)
         converted = None if own is None else as_instance_of(own, value)
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
         """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
 
-        Otherwise record the class in ``edited``, and return None.
+        Otherwise record the class in ``_edited``, and return None.
         """
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
             return own
         if version.full_name:
-            self.edited[version.full_name] = own
+            self._edited[version.full_name] = own
         return None
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         version, module = version_from(sent), namespace.get("__module__")
         own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
         own = _built.get(version.id) if own is None else own
-        return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra)) if own is None else own
+        if own is None:
+            return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra))
+        self._found[version.id] = own
+        return own
 
     def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
         version = version_from(sent)
@@ -544,15 +595,43 @@ def _is_plain(value: Any) -> bool:
     return kind in PLAIN_TYPES or (kind is tuple and all(type(item) in PLAIN_TYPES for item in value))
 
 
-def encode(value: Any, referred: list[Reference] | None = None, objects: Callable[[], Objects] = dict) -> bytes:
+class _NotBuiltin(Exception):
+    pass
+
+
+class _BuiltinPickler(pickle.Pickler):
+    """Pickles numbers, texts and builtin containers of these without running Python code, and refuses all else."""
+
+    def reducer_override(self, _: Any) -> NoReturn:
+        raise _NotBuiltin
+
+
+def builtin_pickle(value: Any) -> bytes | None:
+    """Pickle a value that has only the simplest builtin types. Return None for any other value."""
+    buffer = io.BytesIO()
+    try:
+        _BuiltinPickler(buffer, _PROTOCOL).dump(value)
+    except (_NotBuiltin, RecursionError):
+        return None
+    return buffer.getvalue()
+
+
+def encode(
+    value: Any,
+    referred: list[Reference] | None = None,
+    objects: Callable[[], Objects] = dict,
+    pickler_class: type[ValuePickler] = ValuePickler,
+) -> bytes:
     """Pickle a value, and append the handles in it to ``referred``. Raises whatever pickling the value raises.
 
     ``objects`` returns the replicated objects that the value may contain. The reader gets handles of them.
     """
     if _is_plain(value):
         return pickle.dumps(value, _PROTOCOL)
+    if (data := builtin_pickle(value)) is not None:
+        return data
     buffer = io.BytesIO()
-    pickler = _Pickler(buffer)
+    pickler = pickler_class(buffer)
     pickler.referred, pickler.objects = referred, objects
     pickler.dump(value)
     return buffer.getvalue()
@@ -583,11 +662,7 @@ def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | Non
 
 def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
-    own = _OwnTypes()
-    result = Unpickler(io.BytesIO(data), own.makers, resolve).load()
-    if not own.edited:
-        return result
-    return ConvertingUnpickler(io.BytesIO(data), Finder(own.makers, resolve), own.converted).load()
+    return OwnTypes().load(data, resolve)
 
 
 def builtin_base(cls: type[BaseException]) -> Any:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from concoord_ray.protocol.carried import carries
 from concoord_ray.protocol.tags import stored
 
 K = TypeVar("K")
@@ -13,6 +14,7 @@ V = TypeVar("V")
 
 
 @stored("Change")
+@carries("value")
 @dataclass(frozen=True)
 class Change(Generic[K, V]):
     """One change of a ``Map`` or an ``AtomicReference``."""
@@ -21,7 +23,7 @@ class Change(Generic[K, V]):
     version: int
     #: None for an ``AtomicReference``.
     key: K
-    #: The new value; None if the item is deleted.
+    #: The new value; None if the item is deleted. Reading it raises UnreadableValue if it cannot be unpickled here.
     value: V | None
     #: Whether the item was removed, or has expired.
     deleted: bool = False

@@ -170,7 +170,7 @@ class MethodFlag(IntFlag):
     PROPERTY = 256
     #: Has its whole effect when it returns, and none while it waits or if it raises. A cancellation undoes the effect.
     UNDOABLE = 512
-    #: Needs only the receipt of a ``Delivery`` among its arguments.
+    #: Needs only the receipt of a ``Delivery`` among its arguments, and only the ids of dead letters.
     BY_RECEIPT = 1024
 
 
@@ -227,6 +227,32 @@ class Help(msgspec.Struct, frozen=True, array_like=True):
     #: None if it has no signature.
     parameters: tuple[Parameter, ...] | None
     returns: str = ""
+
+
+@stored("Shape")
+class Shape(IntEnum):
+    """Where an argument has the values that a container only stores."""
+
+    #: The argument is one value.
+    WHOLE = 0
+    #: The argument is a collection of values.
+    EACH = 1
+    #: The argument is a mapping, or a collection of pairs. The keys are not only stored.
+    VALUES = 2
+    #: If the argument is a tuple, its items after the first are values. The first is needed for an order.
+    AFTER_FIRST = 3
+    #: The argument is a collection of what ``AFTER_FIRST`` describes.
+    EACH_AFTER_FIRST = 4
+
+
+@stored("StoredParameter")
+class StoredParameter(msgspec.Struct, frozen=True, array_like=True):
+    """A parameter of a method whose values the object only stores, so that the caller seals them."""
+
+    name: str
+    #: None if it can only be given by name.
+    position: int | None
+    shape: Shape
 
 
 @stored("WaitParameters")
@@ -295,6 +321,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     waits: dict[str, WaitParameters] = {}
     #: By method name, for the methods that run in the caller's process.
     in_caller: dict[str, InCaller] = {}
+    #: By method name, for the methods and the constructor of a container.
+    stores: dict[str, tuple[StoredParameter, ...]] = {}
 
 
 class Create(_Command, frozen=True, array_like=True, tag=4):

@@ -7,6 +7,7 @@ from typing import Any, Generic
 
 from typing_extensions import TypeVar
 
+from concoord_ray.protocol.carried import carries
 from concoord_ray.protocol.tags import stored
 
 T_co = TypeVar("T_co", covariant=True, default=Any)
@@ -16,10 +17,12 @@ REASON_CHARACTERS = 1000
 
 
 @stored("Delivery")
+@carries("item")
 @dataclass(frozen=True)
 class Delivery(Generic[T_co]):
     """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes."""
 
+    #: Reading it raises UnreadableValue if this process cannot unpickle the item.
     item: T_co = field(hash=False)
     #: The number that ``put`` returned. It is the same in every attempt, and no other item of any queue has it.
     id: int
@@ -30,15 +33,19 @@ class Delivery(Generic[T_co]):
 
 
 def receipt_of(value: Any) -> Any:
-    """Return the receipt of a delivery, and any other value unchanged."""
+    """Return the receipt of a delivery, the ids of a collection of dead letters, and any other value unchanged."""
+    if isinstance(value, (list, tuple, set)):
+        return [each.id if isinstance(each, DeadLetter) else each for each in value]
     return value.receipt if isinstance(value, Delivery) else value
 
 
 @stored("DeadLetter", version=2)
+@carries("item")
 @dataclass(frozen=True)
 class DeadLetter(Generic[T_co]):
     """An item of a ``WorkQueue`` that has used up its attempts."""
 
+    #: Reading it raises UnreadableValue if this process cannot unpickle the item.
     item: T_co = field(hash=False)
     #: The ``id`` that its deliveries had.
     id: int

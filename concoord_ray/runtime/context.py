@@ -440,6 +440,15 @@ class Effects(Protocol):
     def copy(self, object_id: int, value: Any) -> Any:
         """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
 
+    def is_object(self, object_id: int, instance: Any) -> bool:
+        """Return whether ``instance`` is the replicated object ``object_id`` itself."""
+
+    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
+        """Return the value in a ``SealedValue``, with the classes of ``object_id``'s group.
+
+        With ``for_good`` it stays open from now on. Code that may change nothing always gets a copy.
+        """
+
 
 def _refusal(what: str) -> Callable[..., NoReturn]:
     """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``what`` names the forbidden action."""
@@ -511,6 +520,14 @@ class ReadOnlyEffects(Effects):
     @override
     def copy(self, object_id: int, value: Any) -> Any:
         return self._effects.copy(object_id, value)
+
+    @override
+    def is_object(self, object_id: int, instance: Any) -> bool:
+        return self._effects.is_object(object_id, instance)
+
+    @override
+    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
+        return self._effects.unseal(object_id, sealed, for_good=False)
 
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")

@@ -9,10 +9,11 @@ from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.errors import ConfigurationError, IdempotencyError
-from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo
-from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
+from concoord_ray.protocol.tags import PACKAGE, stored
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+_C = TypeVar("_C", bound=type)
 _T_co = TypeVar("_T_co", covariant=True)
 _READONLY = "__concoord_readonly__"
 _BLOCKING = "__concoord_blocking__"
@@ -23,6 +24,7 @@ _GIVES_BACK = "__concoord_gives_back__"
 _TAKES = "__concoord_takes__"
 _UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
+_STORES = "__concoord_stores__"
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -162,6 +164,25 @@ def gives_back(method: _F) -> _F:
     """
     setattr(method, _GIVES_BACK, True)
     return method
+
+
+def stores(**shapes: Shape) -> Callable[[_C], _C]:
+    """Declare the parameters whose values a shipped class only stores, in all its methods that have them.
+
+    The class gets these values sealed (see ``pickling.sealed``). It must return them through ``for_reader``, or inside
+    a record of ``protocol.carried``, and look at them only through ``opened``.
+    """
+
+    def declare(cls: _C) -> _C:
+        setattr(cls, _STORES, shapes)
+        return cls
+
+    return declare
+
+
+def stored_shapes(cls: type) -> Mapping[str, Shape]:
+    """Return what ``@stores`` has declared. A user's subclass declares nothing, since its code may read any value."""
+    return getattr(cls, _STORES, {}) if str(cls.__module__).startswith(f"{PACKAGE}.") else {}
 
 
 def awaits_loss(method: _F) -> _F:

@@ -14,9 +14,25 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import About, Help, MethodFlag, ObjectInfo, Parameter, WaitParameters
+from concoord_ray.protocol.commands import (
+    About,
+    Help,
+    MethodFlag,
+    ObjectInfo,
+    Parameter,
+    StoredParameter,
+    WaitParameters,
+)
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.methods import COMMAND, getter, in_caller_methods, method_flags, own_attribute, static
+from concoord_ray.runtime.methods import (
+    COMMAND,
+    getter,
+    in_caller_methods,
+    method_flags,
+    own_attribute,
+    static,
+    stored_shapes,
+)
 
 _T = TypeVar("_T")
 
@@ -28,7 +44,8 @@ _LONGEST_TIMEOUT_S = 1e9
 
 def with_declarations(about: About, cls: type, methods: Mapping[str, int]) -> About:
     """Return ``about`` with all that a class declares about these methods, beyond their flags."""
-    return replace(about, waits=wait_parameters(cls, methods), in_caller=in_caller_methods(cls, methods))
+    stores = _stored_parameters(cls, (*methods, "__init__"))
+    return replace(about, waits=wait_parameters(cls, methods), in_caller=in_caller_methods(cls, methods), stores=stores)
 
 
 def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tuple[dict[str, int], About]:
@@ -47,7 +64,8 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
         return {**old, **{name: new[name] for name in inherited if name in new}}
 
     waits, in_caller = updated(about.waits, declared.waits), updated(about.in_caller, declared.in_caller)
-    return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller)
+    stores = declared.stores if stored_shapes(cls) else {}
+    return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
 
 
 @functools.cache
@@ -106,6 +124,19 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
                 positional, seconds_of(defaults.get("timeout")), _blocks(defaults, default=True)
             )
     return found
+
+
+def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[StoredParameter, ...]]:
+    """Return, by method name, the parameters that the class has declared by ``@stores``."""
+    found, shapes = {}, stored_shapes(cls)
+    for name in methods if shapes else ():
+        signature = callers_signature(cls, name)
+        found[name] = tuple(
+            StoredParameter(each.name, position if each.kind < each.VAR_POSITIONAL else None, shapes[each.name])
+            for position, each in enumerate(() if signature is None else signature.parameters.values())
+            if each.name in shapes
+        )
+    return {name: parameters for name, parameters in found.items() if parameters}
 
 
 def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:

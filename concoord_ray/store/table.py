@@ -17,6 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context
 from functools import partial
@@ -30,7 +31,7 @@ from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
 from concoord_ray.pickling import values
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.sealed import GroupTable, SealedValue, encode_result
 from concoord_ray.pickling.state import by_identity, check, size_of
 from concoord_ray.pickling.versions import version_of
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -105,6 +106,8 @@ class ObjectTable:
         #: The group of each deleted object that a group still lists, by object id.
         self._deleted: dict[int, Group] = {}
         self._names: dict[str, int] = {}
+        #: The latest read, and the classes that it has met, by the id of their version. A read adds none to a group.
+        self._met: tuple[CallContext | None, dict[Any, Any]] = None, {}
 
     def restore(self, records: Iterable[Record], next_id: int, waiting: Iterable[int]) -> None:
         """Fill an empty table."""
@@ -488,8 +491,11 @@ class ObjectTable:
 
     def _arguments(self, record: Record, call: Call, given: list[int]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the arguments of a read or a guard, and append the ids of the objects among them to ``given``."""
-        plain = values.plain_arguments(call.args)
-        return plain or self._table(record).arguments(call.args, self._resolver(given), call.values)
+        if (plain := values.plain_arguments(call.args)) is not None:
+            return plain
+        table = self._table(record)
+        self._met = executing(), table.received
+        return table.arguments(call.args, self._resolver(given), call.values)
 
     def _storable_arguments(
         self, record: Record, call: Call, given: list[int]
@@ -506,9 +512,33 @@ class ObjectTable:
             self.add_classes(record.group, table.classes(), table.imported)
         return arguments
 
-    def _table(self, record: Record) -> ClassTable:
+    def _table(self, record: Record) -> GroupTable:
         names = [record.code.names, *(code.names for code in record.group.codes)]
-        return ClassTable(self.library.by_id, names, record.group.installed)
+        table = GroupTable(self.library.by_id, names, record.group.installed)
+        table.receiver = record.code.cls
+        return table
+
+    def unseal(self, object_id: int, sealed: SealedValue, *, for_good: bool) -> Any:
+        """Open a sealed value with the classes of an object's group; see ``Effects.unseal``.
+
+        A value that is opened for good brings its classes into the group, as an argument does. A copy uses the classes
+        that the same read has met already, so that equal values compare equal.
+        """
+        group, record = self.group(object_id) or Group(), self._objects.get(object_id)
+        if for_good or self._met[0] is not executing():
+            self._met = executing(), {}
+        met = self._met[1]
+        named = {name: each for each in reversed(met.values()) if (name := version_of(each).full_name)}
+        codes = group.codes if record is None else (record.code, *group.codes)
+        # The first mapping is empty, since a stored value that does not fit into the object's classes is not refused.
+        names = [{}, *(code.names for code in codes), named]
+        table = GroupTable(ChainMap(met, self.library.by_id), names, group.installed)
+        result = sealed.load(table.load, for_good=for_good)
+        if for_good and group.objects:
+            self.add_classes(group, table.classes(), table.imported)
+        else:
+            met.update(table.received)
+        return result
 
     def _resolver(self, given: list[int]) -> Callable[[str, int | FamilyKey], Any]:
         """Return a function that resolves handles among arguments, and appends their ids to ``given``."""
@@ -789,7 +819,7 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
     try:
-        return Answer(Outcome.VALUE, values.encode(result, objects=objects))
+        return Answer(Outcome.VALUE, encode_result(result, objects))
     except BaseException as error:  # Pickling runs user code, which may raise anything.
         if is_out_of_memory(error):
             raise

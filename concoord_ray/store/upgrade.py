@@ -6,12 +6,14 @@ together: no group is swapped before all are migrated.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
-that remains in use is changed to refer to the new classes.
+that remains in use is changed to refer to the new classes. A sealed value is opened only if it has one of the new
+classes, or if ``migrate`` reads it.
 """
 
 from __future__ import annotations
 
 import inspect
+import io
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache, partial
@@ -21,10 +23,11 @@ from typing import Any, NoReturn
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler
+from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
 from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.fields import defaults_of, has_fixed_layout, with_defaults
-from concoord_ray.pickling.resolving import ClassTable, package_of
+from concoord_ray.pickling.resolving import ClassTable, Resolve, package_of
+from concoord_ray.pickling.sealed import GroupTable, SealedValue
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
@@ -78,7 +81,7 @@ def upgrade(
         copies = []
         for alike in _by_code(records):
             groups = list(dict.fromkeys(record.group for record in alike))
-            rebuild = Rebuild(groups, library, effects, inbound, names)
+            rebuild = migrating.rebuild = Rebuild(groups, library, effects, inbound, names)
             copies.append((rebuild, _migrated(rebuild, alike, command, codes, migrating)))
         for record in records:
             _describe_anew(record, command, codes[0])
@@ -202,10 +205,17 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
 class _Migrating(ReadOnlyEffects):
     """The ``Effects`` for ``migrate``, which may change a copy of the group, and start or cancel its timers."""
 
+    #: Has loaded the copy.
+    rebuild: Rebuild
+
     def __init__(self, effects: Effects) -> None:
         super().__init__(effects)
         #: The alarms that ``migrate`` has set. They are turned off if the upgrade fails.
         self.alarms: list[Alarm] = []
+
+    @override
+    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
+        return self.rebuild.unseal(sealed)
 
     @override
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:  # type: ignore[override]
@@ -252,6 +262,8 @@ class Rebuild(Reader):
         self._code_of: dict[int, Code] = {}
         #: The id of the code that is replaced.
         self._replaced = b""
+        #: The full names of the classes that an upgrade has sent.
+        self._upgraded: frozenset[str] = frozenset()
         self._migrates = self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
         self._stored = {code.id: code.stored for code in group.codes}
@@ -263,6 +275,7 @@ class Rebuild(Reader):
         self._codes += codes
         self._code_of.update((record.info.object_id, codes[0]) for record in records)
         self._replaced, self._migrates = records[0].code.id, migrates
+        self._upgraded = frozenset(self._names)
         return self.load_again()
 
     def load_again(self) -> Loaded:
@@ -297,6 +310,27 @@ class Rebuild(Reader):
         for cls in table.classes():
             self._use(cls)
         return function
+
+    def unseal(self, sealed: SealedValue) -> Any:
+        """Open a sealed value of the copy for good, with the new classes."""
+        for version in sealed.versions():
+            if version.full_name in self._names:
+                _check_fields(version.full_name, version.fields, self._names[version.full_name])
+        table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+
+        def load(data: bytes, resolve: Resolve) -> Any:
+            return ConvertingUnpickler(io.BytesIO(data), Finder(table.makers, resolve), with_defaults).load()
+
+        value = sealed.load(load, for_good=True)
+        for cls in (*table.classes(), *table.replacements):
+            self._use(cls)
+        return value
+
+    def _sealed(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
+        """Restore a ``SealedValue``, or the value in it if that has one of the upgraded classes."""
+        sealed = SealedValue(data, parts)
+        is_upgraded = any(version.full_name in self._upgraded for version in sealed.versions())
+        return self.unseal(sealed) if is_upgraded else sealed
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
@@ -340,6 +374,7 @@ class Rebuild(Reader):
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        makers = {**makers, pickled_name(SealedValue): self._sealed}
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)

@@ -19,12 +19,14 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
 import ray
+import ray.util.queue
 
 import concoord_ray as concoord
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
@@ -241,6 +243,20 @@ def _arrays(rounds: int) -> list[Row]:
     return [*measure(1, 2.8), *measure(10, 12.0)]
 
 
+def _queues(rounds: int) -> list[Row]:
+    """Measure a ``put`` and a ``get`` of a list of 1,000 small dicts, next to Ray's own queue."""
+    value = [{"id": n, "name": f"row {n}", "score": n / 7} for n in range(1000)]
+
+    def put_and_get(queue: Any) -> None:
+        queue.put(value)
+        queue.get()
+
+    ours, theirs = (f"{name}, put and get of 1,000 dicts" for name in ("Queue", "Ray's queue"))
+    queues = {theirs: ray.util.queue.Queue(), ours: concoord.Queue.options(ensemble="bench").remote()}
+    calls = {name: partial(put_and_get, queue) for name, queue in queues.items()}
+    return rows(latencies(calls, rounds=rounds, calls_per_round=50, warm_up=50), theirs, {ours: 0.7})
+
+
 def _starts(rounds: int) -> list[Row]:
     """Measure ``concoord.init()`` next to the start of as many bare actors."""
     actor: Any = ray.remote(num_cpus=0)(BareAsync)
@@ -338,6 +354,7 @@ def main() -> None:
                 found += remote_calls("bench", rounds)
                 found += _arrays(rounds)
                 found += _keys(rounds)
+                found += _queues(rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

@@ -213,18 +213,15 @@ def test_processing_hands_its_item_back_if_its_exit_function_never_runs(
     assert jobs.receive.options(timeout=20)().attempt == 1
 
 
-def test_an_item_that_cannot_be_unpickled_does_not_block_its_queue(
-    ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(*_: Any) -> None:
-        raise ImportError
+def test_an_item_that_cannot_be_unpickled_does_not_block_its_queue(ensemble: LocalEnsemble) -> None:
+    class Foreign:
+        def __reduce__(self) -> Any:
+            return int, ("foreign",)
 
-    jobs = ensemble.make(WorkQueue, retry_delay=0)
-    jobs.put_many(["foreign", "good"])
-    with monkeypatch.context() as patch:
-        patch.setattr("concoord_ray.client.calls.decode", refuse)
-        with pytest.raises(ConcoordError, match="cannot be unpickled"), jobs.processing():
-            pass
+    jobs = ensemble.make(WorkQueue)
+    jobs.put_many([Foreign(), "good"])
+    with pytest.raises(ConcoordError, match="cannot be unpickled"), jobs.processing() as delivery:
+        _ = delivery.item
     ensemble.settle()
     assert jobs.receive().item == "good"
 

@@ -15,6 +15,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.samples import Call, Journal, Tally, every_path
+from tests.pickling.releases import Load
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -207,3 +208,15 @@ def test_a_result_larger_than_a_frame_is_an_error_for_its_caller_only(call: Call
     with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
         call(journal.all)
     assert call(journal.add, half) == 3
+
+
+@every_path
+def test_containers_take_values_whose_library_only_the_caller_has(call: Call, load: Load) -> None:
+    thing = load("class Thing:\n n = 7", "only_here", "/site-packages").Thing
+    queue, jobs, table = concoord.Queue.remote(), concoord.WorkQueue.remote(), concoord.Map.remote()
+    call(queue.put, thing())
+    call(jobs.put, thing())
+    call(table.set, "a", thing())
+    assert {type(call(queue.get)), type(call(jobs.receive).item), type(call(table.get, "a"))} == {thing}
+    with pytest.raises(ModuleNotFoundError, match=r"only_here\.Thing cannot be imported on the replicas.*runtime_env"):
+        call(table.contains_value, 1)

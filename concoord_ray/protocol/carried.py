@@ -1,0 +1,67 @@
+"""Records that carry one of a user's values, as a ``Delivery`` carries its item.
+
+The value may be ``Closed``: a replica keeps it as bytes, or a caller could not unpickle it. The record works all the
+same, and only reading that one field opens the value or raises. So one bad item does not spoil a list of deliveries.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Record = TypeVar("_Record", bound=type)
+
+#: The name of the field that has the user's value, by the class of the record.
+CARRIED: dict[type, str] = {}
+
+
+class Closed:
+    """Stands for a value that is still pickled. ``pickling.sealed`` has the subclasses."""
+
+    __slots__ = ()
+
+    def open(self) -> Any:
+        """Return the value. Raises an error if this process cannot unpickle it."""
+        raise NotImplementedError
+
+    def reduce_to_send(self) -> tuple[Any, ...]:
+        """Return how to pickle this object for another process, which is to get the value itself."""
+        raise NotImplementedError
+
+
+def carries(name: str) -> Callable[[_Record], _Record]:
+    """Return a decorator for a frozen dataclass whose field ``name`` may be ``Closed``. Put it above ``@dataclass``."""
+
+    def read(record: Any) -> Any:
+        value = vars(record)[name]
+        return value.open() if issubclass(type(value), Closed) else value
+
+    def write(record: Any, value: Any) -> None:
+        vars(record)[name] = value
+
+    def declare(cls: _Record) -> _Record:
+        CARRIED[cls] = name
+        for member, value in {name: property(read, write), "__repr__": _repr, "__eq__": _equals}.items():
+            setattr(cls, member, value)
+        return cls
+
+    return declare
+
+
+def carried(record: Any) -> Any:
+    """Return the value in a record without opening it."""
+    return vars(record)[CARRIED[type(record)]]
+
+
+def _fields(record: Any) -> dict[str, Any]:
+    names = (field.name for field in dataclasses.fields(record))
+    return {name: carried(record) if name == CARRIED[type(record)] else getattr(record, name) for name in names}
+
+
+def _repr(record: Any) -> str:
+    return f"{type(record).__name__}({', '.join(f'{name}={value!r}' for name, value in _fields(record).items())})"
+
+
+def _equals(record: Any, other: Any) -> Any:
+    return _fields(record) == _fields(other) if type(other) is type(record) else NotImplemented
