@@ -139,7 +139,7 @@ class KeyedCalls:
         Return None if the call waits.
         """
         calls = self._calls
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id)
+        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
         held_before = set(session.holdings.get(context.owner.scope, ()))
         result = calls.state.objects.call(context, command)
         if may_wait and result is PARKED and seq in session.parked:

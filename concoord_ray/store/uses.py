@@ -1,7 +1,7 @@
 """Find the holders and waiters of all objects, for ``concoord.ps`` and ``concoord.inspect``.
 
 This takes the leader about a millisecond when ten thousand calls wait. It counts all of them, but lists at most
-``MOST_ROWS`` holders and waiters.
+``MOST_ROWS`` holders and waiters. The wait graph takes up to five times as long, if holders are waiting too.
 """
 
 from __future__ import annotations

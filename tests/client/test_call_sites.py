@@ -148,6 +148,13 @@ def test_a_guarded_method_of_a_users_class_keeps_its_line() -> None:
     assert place(holder()) == called_at
 
 
+def test_a_waiting_call_with_an_idempotency_key_reports_its_line() -> None:
+    queue: Any = concoord.WorkQueue.remote(maxsize=1)
+    queue.put(1)
+    queue.put.options(idempotency_key="second").remote(2)
+    assert place(waiter()) == line_above()
+
+
 def test_a_file_name_that_is_not_utf_8_does_not_keep_a_call_from_being_sent() -> None:
     lock = concoord.Lock.remote()
     exec(compile("lock.acquire()", "x" * 500 + "caf\udce9.py", "exec"), {"lock": lock})
