@@ -455,8 +455,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
 
     The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
-    ordinary class, with these rules: its methods are deterministic (time and randomness come from ``concoord.now()``
-    and ``concoord.random()``), do no input or output, and its attributes, arguments and results can be pickled. Calls
+    ordinary class, with these rules: its methods are deterministic (clocks and random numbers are fine: they come from
+    the log), do no input or output, and its attributes, arguments and results can be pickled. Calls
     are executed one at a time, in the same order on every replica.
 
     If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,

@@ -1,12 +1,13 @@
 """Check, when a class is decorated, for code that would make its replicas differ.
 
-Replicas execute the same methods in the same order and must reach the same state. A method that reads a clock breaks
+Replicas execute the same methods in the same order and must reach the same state. A method that reads a file breaks
 this, and it shows only later, on another machine, as a divergence. So ``check`` reads the bytecode of the methods, and
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
-**Certain errors are refused** (``NotDeterministic``): clocks, random numbers, threads, files, sockets, Ray, and strings
-that contain memory addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set,
-changes of globals. Printing and logging are allowed, since they change no state.
+**Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and strings that contain memory
+addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, changes of globals.
+Printing and logging are allowed, since they change no state. So are the time and random numbers, which the executor
+takes from the log (``executor.sandbox``).
 
 A false alarm is worse than a miss, because replicas also detect divergence by comparing their states
 (``pickling.digest``). So the check resolves names (globals, imports, and attributes of modules, classes and ``self``),
@@ -53,7 +54,7 @@ _FUNCTIONS = 300
 _TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_")
 #: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
 #: are loaded already, since loading is slow.
-_LAZY = ("concoord_ray", "concurrent.futures", "numpy")
+_LAZY = ("concoord_ray", "concurrent.futures")
 #: Functions for which the order of their argument does not matter.
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
 #: Functions that print or log a message.
@@ -101,23 +102,13 @@ class Rule(NamedTuple):
 _LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
 
 # fmt: off
-#: ``*`` stands for all names in a module's ``__all__``. ``gmtime/0`` means that a call breaks the rule only if it has
-#: at most 0 arguments; so ``fspath/-1`` exempts ``fspath``. If two rules have the same name, the first rule applies.
+#: ``*`` stands for all names in a module's ``__all__``. ``-fspath`` exempts ``fspath`` from a later ``*``.
+#: If two rules have the same name, the first rule applies.
 _RULES = (
-    Rule("reads the clock of its replica", "use concoord.now(), or pass the time as an argument", """
-        time: time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns thread_time
-        thread_time_ns clock_gettime clock_gettime_ns gmtime/0 asctime/0 strftime/1; datetime.datetime: now utcnow;
-        datetime.date: today"""),
-    Rule("depends on the time zone of its replica",
-         "use datetime.fromtimestamp(seconds, datetime.timezone.utc), time.gmtime and calendar.timegm", """
-        time: mktime localtime ctime; datetime.date: fromtimestamp; datetime.datetime: fromtimestamp/1"""),
-    Rule("draws different numbers on each replica", "use concoord.random(), or pass the value as an argument", """
-        random: Random/0 *; secrets: choice randbelow randbits token_bytes token_hex token_urlsafe; os: urandom;
-        numpy.random: choice default_rng/0 normal permutation rand randint randn random seed shuffle uniform
-        RandomState/0"""),
-    Rule("creates an id that differs between replicas",
-         "use uuid.UUID(int=concoord.random().getrandbits(128)), or pass it as an argument", """
-        uuid: uuid1 uuid4 uuid6 uuid7 getnode"""),
+    Rule("reads a clock of its own process", "use time.monotonic() or time.time()",
+         "time: process_time process_time_ns thread_time thread_time_ns clock_gettime clock_gettime_ns"),
+    Rule("creates an id that depends on its machine or process", "use uuid.uuid4()", "uuid: uuid1 uuid6 uuid7 getnode"),
+    Rule("draws a different seed on each replica", "remove it: each call begins with a new seed", "torch: seed"),
     Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
     Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
     Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
@@ -138,10 +129,10 @@ _RULES = (
     Rule("uses threads, processes or an event loop",
          "start work in the caller, or by concoord.call_later(seconds, self.method)", """
         threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
-        concurrent.futures.process: ProcessPoolExecutor; asyncio: iscoroutine/-1 iscoroutinefunction/-1 *;
+        concurrent.futures.process: ProcessPoolExecutor; asyncio: -iscoroutine -iscoroutinefunction *;
         queue: SimpleQueue"""),
     Rule("does input or output", "do it in the caller, and pass the result as an argument", """
-        builtins: open input; os: fspath/-1 fsencode/-1 fsdecode/-1 strerror/-1 *; shutil: *; tempfile: *;
+        builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
         pathlib.Path: cwd exists glob home is_dir is_file iterdir mkdir open read_bytes read_text rename resolve rglob
         rmdir stat touch unlink write_bytes write_text; sqlite3: connect; urllib.request: urlopen urlretrieve;
@@ -161,6 +152,7 @@ _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
 _AWAITS = Rule("awaits, and replicated methods have no event loop",
                "await in the caller, or put @concoord.when(lambda self: ...) above the method", can_run=False)
+_NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 _REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 _SHARED = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
@@ -169,24 +161,24 @@ _ORDER = Rule("depends on the order of a set, which differs between replicas",
 
 
 @functools.lru_cache(maxsize=1)
-def _bans(_loaded: int) -> dict[int, tuple[Rule, str, float, Any]]:
+def _bans(_loaded: int) -> dict[int, tuple[Rule | None, str, Any]]:
     """Return a table of the functions and other objects that ``_RULES`` bans, keyed by their ``id``.
 
-    Each value is (rule, name for messages, largest number of arguments with which a call is banned, object). Only
-    imported modules are searched. ``_loaded`` is the number of imported modules, so a new import invalidates the cache.
+    Each value is (rule, name for messages, object); the rule is None for an exempt object. Only imported modules
+    are searched. ``_loaded`` is the number of imported modules, so a new import invalidates the cache.
     """
-    found: dict[int, tuple[Rule, str, float, Any]] = {}
+    found: dict[int, tuple[Rule | None, str, Any]] = {}
     for rule in _RULES:
         for path, _, names in (part.strip().partition(": ") for part in rule.names.split(";")):
             outer, _, last = path.rpartition(".")
             owner = sys.modules.get(path) or vars(sys.modules.get(outer, builtins)).get(last)
             for text in names.replace("*", " ".join(getattr(owner, "__all__", ()))).split():
-                name, _, most = text.partition("/")
+                name = text.removeprefix("-")
                 obj = static(owner.__mro__, name)[1] if isinstance(owner, type) else getattr(owner, name, None)
                 is_error = isinstance(obj, type) and issubclass(obj, BaseException)
                 if obj is os.environ or (_is_code(obj) and not is_error):
                     what = f"{path}.{name}()".removeprefix("builtins.")
-                    found.setdefault(id(obj), (rule, what, float(most or "inf"), obj))
+                    found.setdefault(id(obj), (rule if name == text else None, what, obj))
     return found
 
 
@@ -418,8 +410,8 @@ class _Function:
 
     def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
         """Return the ``_Value`` for a name. If ``obj`` is a function, assume that it is called, and check it too."""
-        if obj is os.environ:
-            self._note("os.environ", _bans(len(sys.modules))[id(obj)][0])
+        if obj is os.environ and (rule := _bans(len(sys.modules))[id(obj)][0]):
+            self._note("os.environ", rule)
         elif _is_code(obj):
             self._scan.read(obj, cls)
         return _Value(name, obj)
@@ -452,10 +444,11 @@ class _Function:
             at -= 1
         callee, arg = self._stack[at], (*self._stack[at + 1 :], _BLANK)[0]
         obj = callee.obj
-        if ban := _bans(len(sys.modules)).get(id(obj)):
-            rule, what, most, _ = ban
-            if (99 if step.opname == "CALL_FUNCTION_EX" else step.arg or 0) <= most:
-                self._note(what, rule)
+        rule, what, _ = _bans(len(sys.modules)).get(id(obj), (None, "", None))
+        if rule is not None:
+            self._note(what, rule)
+        elif callee.name == "datetime64" and type(arg.obj) is str and arg.obj in ("now", "today"):
+            self._note(f"numpy.datetime64({arg.obj!r})", _NUMPYS_CLOCK)
         elif callee.name == "remote" and obj is None and callee.attribute in (None, "RemoteFunction.remote"):
             self._note(".remote()", _REMOTE)
         elif any(obj is each for each in (str, repr, ascii, format)):

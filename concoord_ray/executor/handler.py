@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 
 from concoord_ray.config import Config
+from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.freezing import is_frozen
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
@@ -39,7 +40,7 @@ class RequestHandler:
     """Handles every request except ``Fork``, on one state machine. The simulator runs it without a process."""
 
     def __init__(self, ensemble: str, config: Config, generation: int) -> None:
-        self.machine = StateMachine(ensemble, config, generation=generation)
+        self.machine = StateMachine(ensemble, config, generation=generation, on_user_code=SANDBOX.seed_generators)
         self._pieces: list[bytes] = []
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:

@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.net.frames import FrameParser, Payload, frames
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.jobs import (
@@ -145,7 +146,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
-    with contextlib.suppress(EOFError, OSError):
+    with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaLink(socket_descriptor, marker_descriptor)
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.

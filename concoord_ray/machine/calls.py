@@ -107,7 +107,8 @@ _LOG_AGAIN_S = 60.0
 class Calls(Host):
     """The calls and sessions of one ensemble. It implements ``Effects``, the interface that primitives use."""
 
-    def __init__(self, ensemble: str, config: Config) -> None:
+    def __init__(self, ensemble: str, config: Config, on_user_code: Callable[[CallContext], None]) -> None:
+        self.on_user_code = on_user_code
         #: Replaced when a snapshot is restored.
         self.state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
         #: The results of the slots that were executed since the replica last took them.
@@ -116,10 +117,11 @@ class Calls(Host):
         self.marker = MARKER
         #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
         self.may_have_timers = False
-        #: How many random generators each object has asked for in this slot.
-        self.draws: dict[int, int] = {}
         #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``KeyedCalls`` sets it.
         self.keep_keyed: Callable[[WaitingKey, Answer], None]
+        #: For this slot: how many random generators each object has asked for, by its id, and how many seeds were taken
+        #: without a session, by entry and object.
+        self.draws: dict[int | tuple[int, int], int] = {}
         #: The objects that may have become as new in this slot: keys that were called, and those whose hooks have run.
         self.touched: dict[int, None] = {}
         self._config = config
@@ -563,13 +565,37 @@ class Calls(Host):
     def random(self) -> random.Random:
         """Return a new random generator that is seeded alike on every replica.
 
-        The seed consists of the ensemble, the slot, the object, and the number of generators that the object has asked
-        for in this slot. It does not depend on other objects, so a verdict that skips their calls does not change this
-        object's random numbers.
+        The seed consists of the leader's entropy, the ensemble, the slot, the object, and the number of generators that
+        the object has asked for in this slot. It does not depend on other objects, so a verdict that skips their calls
+        does not change this object's random numbers.
         """
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1
-        return random.Random(f"{self.state.ensemble}/{self.state.next_slot}/{draw + (object_id << 32)}")
+        name = f"{self.state.ensemble}/{self.state.next_slot}/{draw + (object_id << 32)}"
+        if self.state.edition == FIRST_EDITION:
+            return random.Random(name)
+        # The numbers of a ``Random`` give its seed away, so the seed is a hash that does not give the entropy away.
+        return random.Random(hashlib.blake2b(name.encode(), key=self.state.entropy).digest())
+
+    @property
+    @override
+    def is_sandboxed(self) -> bool:
+        return self.state.edition != FIRST_EDITION
+
+    @override
+    def seed(self, call: CallContext) -> bytes:
+        """Return the leader's entropy, with the name of the call and its stage.
+
+        The name does not depend on other calls, so a verdict that skips those does not change this call's values. Code
+        without a session, such as a timer, is numbered within its entry and object instead.
+        """
+        if call.session:  # One command may both construct the objects for its keys and call a method.
+            name = f"{call.session}/{call.seq}/{call.method}/{call.stage}"
+        else:
+            place = self.marker.entry, call.object_id
+            number = self.draws[place] = self.draws.get(place, 0) + 1
+            name = f"0/{self.marker.entry}/{number}"
+        return self.state.entropy + f"{self.state.next_slot}/{call.object_id}/{name}".encode()
 
     @override
     def next_token(self) -> int:

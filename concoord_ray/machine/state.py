@@ -91,6 +91,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     edition: int = FIRST_EDITION
     #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless release 0.1.0 has executed slots of this state.
     expiry_offset_ns: int = 0
+    #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
+    entropy: bytes = b""
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

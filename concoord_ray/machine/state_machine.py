@@ -105,14 +105,21 @@ _CommandHandler = Callable[[Session, int, Any], "Answer | None"]
 class StateMachine:
     """Executes the slots and reads of one ensemble, and takes and restores snapshots of its state."""
 
-    def __init__(self, ensemble: str, config: Config | None = None, *, generation: int = 0) -> None:
+    def __init__(
+        self,
+        ensemble: str,
+        config: Config | None = None,
+        *,
+        generation: int = 0,
+        on_user_code: Callable[[CallContext], None] = lambda _: None,
+    ) -> None:
         """Create a state machine with an empty state.
 
         ``generation`` is the time of the last recovery in seconds, or 0. A higher generation gives higher fencing
-        tokens.
+        tokens. ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's.
         """
         self._config = config = config or Config()
-        self.calls = calls = Calls(ensemble, config)
+        self.calls = calls = Calls(ensemble, config, on_user_code)
         self._first_token = calls.state.last_token = generation << _GENERATION_SHIFT
         self._quarantines = quarantines = Quarantines(calls, self._scratch)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
@@ -194,6 +201,8 @@ class StateMachine:
             if state.edition == FIRST_EDITION:
                 state.expiry_offset_ns = state.wall_ns - state.time_ns
             state.edition = batch.edition
+        if batch.entropy:
+            state.entropy = batch.entropy
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
             if batch.stamp_ns > state.time_ns:
@@ -492,7 +501,7 @@ class StateMachine:
             if not all(map(state.objects.keyed, command.family_keys)):  # The client then sends it through the log.
                 return as_reply(entry, refuse(ProtocolViolation("A key has no object yet, and a read creates none.")))
             command = replace(command, object_id=state.objects.target_of(command))
-        effects = ReadOnlyEffects(self.calls)
+        effects = ReadOnlyEffects(self.calls, is_in_log=False)
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             try:
@@ -569,7 +578,7 @@ class StateMachine:
 
     def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""
-        scratch = StateMachine(header(data).ensemble, self._config)
+        scratch = StateMachine(header(data).ensemble, self._config, on_user_code=self.calls.on_user_code)
         # The scratch machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed on
         # the entry that the real state machine is executing.
         scratch.calls.marker = Marker()

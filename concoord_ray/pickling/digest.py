@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import cloudpickle
 from typing_extensions import override
 
+from concoord_ray.pickling import generators
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.introspection import identity, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -264,6 +265,8 @@ class _Walk:
                 return [value.__name__]
             if issubclass(cls, enum.Enum):
                 return [value._name_ or value._value_]
+            if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
+                return [place]
             if kind.base in _ARRAYS:
                 items = _ARRAYS[kind.base](value)
                 sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())

@@ -46,6 +46,7 @@ from concoord_ray.pickling.values import (
 )
 from concoord_ray.pickling.versions import Version, sent_version, set_version
 from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.context import unpickling_user_code
 
 #: Classes by ``Version.full_name``.
 Names = Mapping[str, Any]
@@ -147,6 +148,8 @@ class ClassTable:
 
     def _import(self, module: str, name: str) -> Any:
         full_name = f"{module}:{name}"
+        if is_of_library(module) or package_of(module) == "cloudpickle":  # Which rebuilds a function sent by value.
+            unpickling_user_code()
         for names in self._names:
             if full_name in names:
                 self.replacements.append(names[full_name])
@@ -163,6 +166,7 @@ class ClassTable:
 
     def _known(self, version: Version) -> Any:
         """Return the existing class to use for a version, or None if the class has to be created."""
+        unpickling_user_code()
         named = self._named(version.full_name)
         known = next((each for each in named if self._replaces or version.fields == known_fields(each)), None)
         if named and known is not named[0]:

@@ -25,6 +25,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from operator import attrgetter
+from pkgutil import resolve_name
 from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -33,6 +34,7 @@ import cloudpickle
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.pickling import generators
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
     ConvertingUnpickler,
@@ -160,6 +162,9 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             if obj in (sys.stdout, sys.stderr):
                 return NotImplemented
             raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+        if kind.__name__ in generators.TYPE_NAMES:
+            place = generators.place_of(obj)
+            return NotImplemented if place is None else (resolve_name, (place,))
         if kind is ModuleType:
             return import_module, (obj.__name__,)
         if kind is not LruCache:

@@ -32,6 +32,7 @@ OUTSIDE_LOG = -1
 #: The editions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
 #: log as it was executed. ``FIRST_EDITION`` is that of release 0.1.0.
 FIRST_EDITION, EDITION = 1, 2
+ENTROPY_BYTES = 32
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -138,6 +139,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     raised: tuple[tuple[int, int], ...] = ()
     #: The leader's ``EDITION``. It holds from this slot on.
     edition: int = FIRST_EDITION
+    #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
+    entropy: bytes = b""
 
 
 class _Outline(Batch, frozen=True):

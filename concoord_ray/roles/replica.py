@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import time
 from collections import deque
@@ -193,7 +194,7 @@ class ReplicaRole(ParticipantOwner):
         now_s = time.monotonic()
         rng = random.Random(self.participant.me.incarnation)
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self._service = Service(replica, config, now_s)
+        self._service = Service(replica, config, now_s, os.urandom)
         if config.archive:
             self._archiver = Archiver(self.participant, self._service)
         start = saved if saved is not None else self._seed

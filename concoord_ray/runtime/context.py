@@ -20,6 +20,9 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.owners import CallSite, Owner, Scope
 from concoord_ray.protocol.tags import stored
 
+#: The ``CallContext.stage`` in which values are unpickled.
+UNPICKLING = "unpickling"
+
 
 @stored("CallContext")
 class CallContext:
@@ -33,12 +36,14 @@ class CallContext:
         "_owner",
         "_site",
         "argument_bytes",
+        "draws",
         "effects",
         "may_wait",
         "method",
         "object_id",
         "seq",
         "session",
+        "stage",
     )
 
     def __init__(
@@ -58,6 +63,9 @@ class CallContext:
         #: Whether the method is marked as blocking and has no ``@when`` guard. If True, cancelling the call removes the
         #: items that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
+        #: What ``begin_user_code`` has last begun, and the sandbox's record of the random values drawn since.
+        self.stage = ""
+        self.draws: Any = None
 
     @property
     def owner(self) -> Owner:
@@ -74,6 +82,14 @@ class CallContext:
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
         self._owner = Owner(self.session, self._caller, name, self._site)
 
+    def begin_user_code(self, stage: str = "running") -> None:
+        """Start new random values for what runs next, such as a method after its arguments were unpickled.
+
+        So the method's values do not depend on what was drawn before it, which may differ between replicas.
+        """
+        self.stage, self.draws = stage, None
+        self.effects.on_user_code(self)
+
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
 
@@ -86,13 +102,17 @@ class CallContext:
         finally:
             _current.pop()
 
+    def __getstate__(self) -> tuple[None, dict[str, Any]]:
+        """Leave out the random values, if an object has stored its call: they are secret, and not part of the state."""
+        return None, {name: getattr(self, name) for name in self.__slots__ if name not in ("draws", "stage")}
+
     def __repr__(self) -> str:
         return f"<concoord command session={self.session:016x} seq={self.seq} object={self.object_id}>"
 
 
 @stored("now")
 def now() -> float:
-    """Return the Unix time in seconds. Use it in replicated methods instead of ``time.time()``.
+    """Return the Unix time in seconds, in a replicated method. There ``time.time()`` returns the same.
 
     The time is the same on every replica, and comes from the clock of the leader's node. It goes back only if that
     clock is set back by over a second, or the next leader's is that far behind. After a smaller step it stands still
@@ -126,6 +146,12 @@ def current() -> CallContext:
 def executing() -> CallContext | None:
     """Return the executing call, or None outside of replicated code."""
     return _current[-1] if _current else None
+
+
+def unpickling_user_code() -> None:
+    """Announce that a pickle names a class or function of a user's or a library's, whose code may be about to run."""
+    if _current and not _current[-1].stage:
+        _current[-1].begin_user_code(UNPICKLING)
 
 
 class entered:  # noqa: N801  # Used as a function, like contextlib's own.
@@ -386,6 +412,19 @@ class Effects(Protocol):
     def edition(self) -> int:
         """The edition of the rules for this slot: ``EDITION``, unless an earlier release's log is replayed."""
 
+    @property
+    def is_sandboxed(self) -> bool:
+        """Whether ``time.time()``, ``os.urandom()`` and the like answer from the log (``executor.sandbox``)."""
+
+    #: Seeds the generators of libraries, for the user code that a call is about to run.
+    on_user_code: Callable[[CallContext], None]
+
+    def seed(self, call: CallContext) -> bytes:
+        """Return the secret from which the random values of a call's present stage follow. Ask once for each stage.
+
+        The result is empty for a read outside the log, which may draw anything.
+        """
+
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises TypeError during a read."""
 
@@ -473,8 +512,10 @@ class ReadOnlyEffects(Effects):
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")
 
-    def __init__(self, effects: Effects) -> None:
+    def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects
+        self._is_in_log = is_in_log
+        self.on_user_code = effects.on_user_code
         #: Whether the code has asked for the time.
         self.saw_time = False
 
@@ -500,6 +541,15 @@ class ReadOnlyEffects(Effects):
     @override
     def edition(self) -> int:
         return self._effects.edition
+
+    @property
+    @override
+    def is_sandboxed(self) -> bool:
+        return self._effects.is_sandboxed
+
+    @override
+    def seed(self, call: CallContext) -> bytes:
+        return self._effects.seed(call) if self._is_in_log else b""
 
     @override
     def random(self) -> Random:

@@ -50,6 +50,7 @@ class Timer(Primitive):
             return
         mark(self.object_id, self._name)
         context = CallContext(effects, 0, 0, "", self.object_id)
+        context.begin_user_code()
         context.run(completed, (context.run(self._callback, self._args),))
 
 

@@ -60,8 +60,8 @@ def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str
         called = called or "a method of that class"
         told += f"All replies agree, so one of the methods called {since} is to blame: {called}. "
     return told + (
-        "Methods must do the same on every replica: take time from concoord.now(), random numbers from "
-        "concoord.random(), sort what comes out of a set, and pass everything else as arguments."
+        "Methods must do the same on every replica: keep all state in the object, sort what comes out of a set, and "
+        "pass what comes from files, the network or the machine as arguments."
     )
 
 
@@ -131,5 +131,5 @@ def _verdict(reports: Sequence[DigestReport]) -> Verdict:
     objects = (states | {each.object_id for each in replies}) - {0}
     suspects = replies or {each for each in reports[0].replies if each.object_id in objects}
     methods = " or ".join(sorted(set(map(_method, suspects)))[:_NAMED]) or "a method"
-    cause = "is not deterministic: the replicas have diverged. Use concoord.now() and concoord.random(), and sort sets"
+    cause = "is not deterministic: the replicas have diverged. Keep all state in the object, and sort sets"
     return Verdict(tuple(sorted(objects)), methods, cause)

@@ -40,6 +40,7 @@ from concoord_ray.paxos.messages import (
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
     EDITION,
+    ENTROPY_BYTES,
     Batch,
     Entry,
     ExpireSession,
@@ -352,8 +353,10 @@ class Service:
     commands that have arrived by then form one batch.
     """
 
-    def __init__(self, replica: Replica, config: Config, now_s: float) -> None:
+    def __init__(self, replica: Replica, config: Config, now_s: float, entropy: Callable[[int], bytes]) -> None:
+        """``entropy`` returns the given number of random bytes, which nobody can guess."""
         self.replica = replica
+        self._entropy = entropy
         #: Messages for the role to send, in order.
         self.to_clients: list[ToClient] = []
         #: Keeps this replica's state equal to the others'.
@@ -672,7 +675,8 @@ class Service:
         self._stamped_ns = self._now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = self._last_token, applied - self._checked_slot, raised
-        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, EDITION)
+        rules = EDITION, self._entropy(ENTROPY_BYTES)
+        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, *rules)
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)

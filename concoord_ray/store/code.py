@@ -39,6 +39,7 @@ from concoord_ray.pickling.versions import (
 )
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.methods import functions
@@ -80,11 +81,12 @@ class StoredCode(msgspec.Struct, frozen=True):
 class Code:
     """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
 
-    __slots__ = ("classes", "cls", "id", "interface", "names", "stored", "users")
+    __slots__ = ("classes", "cls", "id", "interface", "is_shipped", "names", "stored", "users")
 
     def __init__(self, stored: StoredCode) -> None:
         self.id = stored.id
         self.stored = stored
+        self.is_shipped = package_of(stored.full_name) == PACKAGE
         self.cls: Any = None
         #: The classes that were sent by value, by the id of their version.
         self.classes: dict[Any, Any] = {}

@@ -518,6 +518,11 @@ class _Loading(ReadOnlyEffects):
     def wall_ns(self) -> int:
         self._refuse("ask for the time")
 
+    @property
+    @override
+    def is_sandboxed(self) -> bool:
+        return False
+
     @override
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"__setstate__ cannot {what}: it runs outside the log")

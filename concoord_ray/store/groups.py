@@ -163,6 +163,11 @@ class Group:
     #: The ids of the objects that the last search found unreachable.
     unreached: tuple[int, ...] = ()
 
+    @property
+    def has_user_code(self) -> bool:
+        """Whether the group has any class that is not shipped, be it that of an object or of a stored value."""
+        return len(self.codes) > 1 or not self.codes[0].is_shipped or bool(self.installed)
+
     def has(self, target: Any) -> bool:
         """Return whether a waiter, alarm, grant or primitive belongs to this group."""
         object_id = owner_of(target)

@@ -53,7 +53,16 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.families import FamilyKey, keyed_name
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
-from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, Waiter, entered, executing
+from concoord_ray.runtime.context import (
+    UNPICKLING,
+    CallContext,
+    Primitive,
+    ReadOnlyEffects,
+    Waiter,
+    current,
+    entered,
+    executing,
+)
 from concoord_ray.runtime.introspection import identity, text_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
@@ -196,7 +205,9 @@ class ObjectTable:
         def construct() -> ObjectInfo:
             record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
             given: list[int] = []
+            context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
+            context.begin_user_code()
             cls, others = record.code.cls, [self._objects[other].instance for other in given]
             record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
             check(record.instance, by_identity(others))
@@ -334,6 +345,8 @@ class ObjectTable:
     def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
         method = command.method
         flags = record.info.methods.get(method)
+        if record.group.has_user_code and not command.args:
+            context.begin_user_code()
         if flags is None and method in _SHOWN:
             return _SHOWN[method](record.instance)
         if flags is None or flags & _IN_CALLER:
@@ -348,6 +361,8 @@ class ObjectTable:
             context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
             decode = self._arguments if flags & _READONLY else self._storable_arguments
             positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
+            if record.group.has_user_code:
+                context.begin_user_code()
         context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
         bound = getattr(record.instance, method)
         if flags & _TAKES_COMMAND:
@@ -398,6 +413,8 @@ class ObjectTable:
         record = self.add_keyed(context.object_id, family, subscript, family.group if blueprint.shared else None)
 
         def construct() -> None:
+            if record.group.has_user_code:
+                context.begin_user_code()
             record.instance = blueprint.construct(record.code.cls)
             if not blueprint.is_checked:
                 check(record.instance, by_identity(blueprint.shared))
@@ -482,9 +499,8 @@ class ObjectTable:
         """
         mark(record.info.object_id, f"the guard of {record.info.class_name}.{call.method}")
         guard = _guard_of(record, call)
-        if not guard.sees_arguments:
-            return guard.holds(record.instance, (), {})
-        args, kwargs = self._arguments(record, call, given)
+        args, kwargs = self._arguments(record, call, given) if guard.sees_arguments else ((), {})
+        current().begin_user_code()
         return guard.holds(record.instance, args, kwargs)
 
     # Arguments.

@@ -126,6 +126,7 @@ def _migrated(
         object_id = record.info.object_id
         instance, context = loaded.instances[object_id], CallContext(migrating, 0, 0, "", object_id)
         mark(object_id, "migrate")
+        context.begin_user_code()
         if type(instance) is Blueprint:
             context.run(instance.prepare, (codes[0].cls,))
         elif migrates and _migrates(record, command):

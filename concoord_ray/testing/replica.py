@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 import threading
 import time
 from collections.abc import Iterator
 
 from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
+from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import EDITION, Batch, Entry
+from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, Batch, Entry
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
@@ -31,7 +33,7 @@ class InProcessReplica:
     def __init__(self, client: Client) -> None:
         """Start the ``client``, and connect it to this replica."""
         self.client = client
-        self.machine = StateMachine(client.boot.ensemble, client.boot.config)
+        self.machine = self._new_machine()
         #: Ensemble time. It moves only by ``move_to``.
         self.time_ns = 0
         #: The Unix time at ensemble time 0.
@@ -40,7 +42,6 @@ class InProcessReplica:
         self.timer_errors, self.last_traceback = 0, ""
         self._crowded: tuple[int, ...] = ()
         self._lock = threading.RLock()
-        self._executing_thread: int | None = None
         client.tracker.participant.send = self.receive  # type: ignore[method-assign]
         client.start()
         client.on_loop(client.tracker.connected, LEADER)
@@ -48,8 +49,8 @@ class InProcessReplica:
 
     @property
     def is_executing_here(self) -> bool:
-        """Whether the calling thread is inside the state machine, for example at a debugger's prompt."""
-        return self._executing_thread == threading.get_ident()
+        """Whether the calling thread is inside a local state machine, for example at a debugger's prompt."""
+        return SANDBOX.has_this_thread
 
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""
@@ -93,7 +94,8 @@ class InProcessReplica:
         executed, and there is no standby to go back to.
         """
         with self._executing():
-            batch = Batch(self.time_ns, self.began_ns + self.time_ns, entries, crowded=self._crowded, edition=EDITION)
+            wall_ns, entropy = self.began_ns + self.time_ns, secrets.token_bytes(ENTROPY_BYTES)
+            batch = Batch(self.time_ns, wall_ns, entries, crowded=self._crowded, edition=EDITION, entropy=entropy)
             try:
                 self.machine.apply_batch(self.machine.next_slot, batch)
             except Exception as error:  # Such as a missing module, or timers that multiply.
@@ -121,7 +123,7 @@ class InProcessReplica:
     def restart(self) -> None:
         """Replace the state machine by one that is restored from its snapshot. Raises SnapshotFailed."""
         with self._executing():
-            restored = StateMachine(self.client.boot.ensemble, self.client.boot.config)
+            restored = self._new_machine()
             restored.restore(self.machine.snapshot())
             for object_id, reason in restored.state.unreadable.items():
                 class_name = restored.objects.class_name(object_id)
@@ -135,11 +137,10 @@ class InProcessReplica:
         with self._lock:
             return self.machine.state.n_parked
 
+    def _new_machine(self) -> StateMachine:
+        return StateMachine(self.client.boot.ensemble, self.client.boot.config, on_user_code=SANDBOX.seed_generators)
+
     @contextlib.contextmanager
     def _executing(self) -> Iterator[None]:
-        with self._lock:
-            before, self._executing_thread = self._executing_thread, threading.get_ident()
-            try:
-                yield
-            finally:
-                self._executing_thread = before
+        with SANDBOX, self._lock:
+            yield

@@ -1,7 +1,7 @@
 """Decorating a class refuses code that makes replicas differ, and warns of code that may."""
 
 # The code in here is wrong on purpose.
-# ruff: noqa: A001, C416, DTZ001, DTZ003, F401, G004, ICN001, LOG015, PLW0603, SIM112, SIM905, T201, UP031, UP041
+# ruff: noqa: A001, C416, DTZ001, F401, G004, ICN001, LOG015, PLW0603, SIM112, SIM905, T201, UP031, UP041
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ import urllib.request
 import uuid
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
-from datetime import datetime as moment
 from os import environ
-from random import randint as draw
-from time import time as clock
+from time import process_time as clock
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from uuid import getnode as draw
 
+import numpy as np
 import pytest
 import ray
 
@@ -78,7 +78,7 @@ def found(method: Callable[..., Any], **members: Any) -> list[tuple[str, bool]]:
 
 
 def deeper() -> float:
-    return time.perf_counter()
+    return time.process_time()
 
 
 def helper() -> float:
@@ -86,7 +86,7 @@ def helper() -> float:
 
 
 def rank(item: Any) -> float:
-    return random.random()
+    return uuid.getnode()
 
 
 class Helper:
@@ -96,13 +96,13 @@ class Helper:
 
 class Reader:
     def read(self) -> str:
-        return secrets.token_hex()
+        return os.getlogin()
 
 
 def timed(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return method(*args, **kwargs), time.monotonic()
+        return method(*args, **kwargs), time.thread_time()
 
     return wrapper
 
@@ -112,30 +112,25 @@ def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def enclosing() -> Callable[..., Any]:
-    now = time.time
+    now = time.process_time
     return lambda self: now()
 
 
 def imports(self: Any) -> float:
     import time as timer
 
-    return timer.time()
+    return timer.process_time()
 
 
 def imports_name(self: Any) -> float:
-    from time import monotonic
+    from time import thread_time
 
-    return monotonic()
+    return thread_time()
 
 
 #: The expected finding is the text before the bracket.
 CALLS = """
-    time.time() time.time_ns() time.monotonic() time.perf_counter_ns() time.sleep(1) time.localtime()
-    time.localtime(5) time.ctime(5) time.mktime(self) datetime.datetime.fromtimestamp(5) datetime.date.fromtimestamp(5)
-    time.ctime() time.strftime("%H") datetime.datetime.now() datetime.datetime.now(datetime.timezone.utc)
-    datetime.datetime.utcnow() datetime.date.today()
-    random.random() random.shuffle([1]) random.seed(1) random.choice("ab") random.Random()
-    random.SystemRandom() uuid.uuid4() uuid.uuid1() os.urandom(8) secrets.token_bytes() secrets.choice("ab")
+    time.process_time() time.thread_time_ns() time.clock_gettime(0) time.sleep(1) uuid.uuid1() uuid.getnode()
     threading.Thread(target=print) threading.Timer(1,print) threading.Lock() threading.RLock() threading.Condition()
     threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
     concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.Event() asyncio.run(self) asyncio.sleep(1)
@@ -152,38 +147,50 @@ def test_forbidden_calls_are_found(call: str) -> None:
     assert found(eval(f"lambda self: {call}", globals())) == [(what, True)]
 
 
+FROM_THE_LOG = """
+    time.time() time.monotonic() time.perf_counter_ns() time.localtime() time.strftime("%H") datetime.datetime.now()
+    datetime.date.today() datetime.datetime.fromtimestamp(5) random.random() random.seed(1) random.Random()
+    random.SystemRandom() uuid.uuid4() os.urandom(8) secrets.token_bytes() np.random.default_rng() np.datetime64("2020")
+""".split()
+
+
+@pytest.mark.parametrize("call", FROM_THE_LOG)
+def test_the_time_and_random_numbers_are_allowed(call: str) -> None:
+    assert found(eval(f"lambda self: {call}", globals())) == []
+
+
 CERTAIN: list[tuple[Callable[..., Any], str]] = [
-    (lambda self: clock(), "time.time()"),
-    (lambda self: draw(1, 2), "random.randint()"),
-    (lambda self: moment.utcnow(), "datetime.datetime.utcnow()"),
+    (lambda self: clock(), "time.process_time()"),
+    (lambda self: draw(), "uuid.getnode()"),
+    (lambda self: np.datetime64("now"), "numpy.datetime64('now')"),
     (lambda self: pathlib.Path("x").read_text(), "pathlib.Path.read_text()"),
     (lambda self: os.environ["x"], "os.environ"),
     (lambda self: environ.get("x"), "os.environ"),
-    (imports, "time.time()"),
-    (imports_name, "time.monotonic()"),
+    (imports, "time.process_time()"),
+    (imports_name, "time.thread_time()"),
     # Code in other functions.
-    (lambda self: helper(), "time.perf_counter()"),
-    (lambda self, items: sorted(items, key=rank), "random.random()"),
-    (lambda self, items: sorted(items, key=lambda item: random.random()), "random.random()"),
-    (lambda self, items: [time.time() for _ in items], "time.time()"),
-    (lambda self, items: sum(time.time() for _ in items), "time.time()"),
+    (lambda self: helper(), "time.process_time()"),
+    (lambda self, items: sorted(items, key=rank), "uuid.getnode()"),
+    (lambda self, items: sorted(items, key=lambda item: uuid.getnode()), "uuid.getnode()"),
+    (lambda self, items: [time.process_time() for _ in items], "time.process_time()"),
+    (lambda self, items: sum(time.process_time() for _ in items), "time.process_time()"),
     (lambda self: Helper(), "os.getpid()"),
-    (lambda self: Reader().read(), "secrets.token_hex()"),
-    (wrapped(lambda self: uuid.uuid4()), "uuid.uuid4()"),
-    (timed(lambda self: 1), "time.monotonic()"),
-    (enclosing(), "time.time()"),
+    (lambda self: Reader().read(), "os.getlogin()"),
+    (wrapped(lambda self: uuid.uuid1()), "uuid.uuid1()"),
+    (timed(lambda self: 1), "time.thread_time()"),
+    (enclosing(), "time.process_time()"),
     # Among other arguments, and in branches.
-    (lambda self, at=None: at if at is not None else time.time(), "time.time()"),
-    (lambda self, x: x.append(1, time.time() if x else 0), "time.time()"),
-    (lambda self, x: x.append(x or 1, *x, at=time.time(), **x), "time.time()"),
+    (lambda self, at=None: at if at is not None else time.process_time(), "time.process_time()"),
+    (lambda self, x: x.append(1, time.process_time() if x else 0), "time.process_time()"),
+    (lambda self, x: x.append(x or 1, *x, at=time.process_time(), **x), "time.process_time()"),
 ]
 
 
 def test_all_of_a_method_with_many_exception_handlers_is_read() -> None:
-    block = "    with x as y: y()\n    try: y()\n    except KeyError: random.random()\n"
+    block = "    with x as y: y()\n    try: y()\n    except KeyError: uuid.getnode()\n"
     made: dict[str, Any] = {}
-    exec(f"def method(self, x):\n{block * 30}    return time.time()\n", globals(), made)
-    assert {what for what, _ in found(made["method"])} == {"random.random()", "time.time()"}
+    exec(f"def method(self, x):\n{block * 30}    return time.process_time()\n", globals(), made)
+    assert {what for what, _ in found(made["method"])} == {"uuid.getnode()", "time.process_time()"}
     assert len(found(made["method"])) == 31
 
 
@@ -236,15 +243,15 @@ def own_time() -> int:
     return 1
 
 
-def shadowed(self: Any, time: Any, random: Any) -> Any:
+def shadowed(self: Any, time: Any, uuid: Any) -> Any:
     open = self.open
-    id = random.id
-    return time.time(), random.random(), open("x"), id(1)
+    id = uuid.id
+    return time.process_time(), uuid.getnode(), open("x"), id(1)
 
 
 def own_names(self: Any) -> Any:
     time, datetime, print = Own(), Own(), Own()
-    return time.time(), datetime.now(), print.open()
+    return time.process_time(), datetime.now(), print.open()
 
 
 def catches(self: Any, x: Any) -> Any:
@@ -284,7 +291,7 @@ FINE: list[Callable[..., Any]] = [
     lambda self: pathlib.PurePath("a") / "b",
     lambda self, x: isinstance(x, (threading.Thread, random.Random, asyncio.Future, types.ModuleType)),
     lambda self, x: len(set(map(id, x))),
-    lambda self, at=time.time: at,
+    lambda self, at=time.process_time: at,
     lambda self, x: [y for y in dict.fromkeys(x)],
     lambda self, x: x.random() + x.time() + self.open() + self.now(),
     lambda self, x: (x.pop(), self.items.pop(), self.items.append(x)),
@@ -531,13 +538,13 @@ def test_a_set_without_its_order_is_not_warned_of(method: Callable[..., Any]) ->
 
 
 class Base:
-    clock: Any = time.time
+    clock: Any = time.process_time
 
     def inherited(self) -> float:
-        return time.time()
+        return time.process_time()
 
     def _private(self) -> float:
-        return time.time()
+        return time.process_time()
 
 
 class Bank(Base):
@@ -562,21 +569,21 @@ class Bank(Base):
 
     @property
     def now(self) -> int:
-        return time.time_ns()
+        return time.process_time_ns()
 
     @functools.cached_property
     def begun(self) -> float:
-        return time.monotonic()
+        return time.thread_time()
 
     @staticmethod
     def fixed() -> bytes:
-        return os.urandom(1)
+        return os.getcwdb()
 
     @classmethod
     def of_class(cls) -> str:
         return f"{cls} {os.getcwd()}"
 
-    @concoord.when(lambda self: time.monotonic() > 1)
+    @concoord.when(lambda self: time.thread_time() > 1)
     def guarded(self) -> None:
         return None
 
@@ -590,16 +597,16 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
         told.setdefault(finding.method, []).append(finding.what)
     assert told == {
         "Bank.__init__": ["os.getpid()"],
-        "Bank.begun": ["time.monotonic()"],
-        "Bank.fixed": ["os.urandom()"],
-        "Bank.guarded": ["time.monotonic()"],
-        "Bank.inherited": ["time.time()"],
+        "Bank.begun": ["time.thread_time()"],
+        "Bank.fixed": ["os.getcwdb()"],
+        "Bank.guarded": ["time.thread_time()"],
+        "Bank.inherited": ["time.process_time()"],
         "Bank.iterate": ["items of a set one by one"],
-        "Bank.now": ["time.time_ns()"],
+        "Bank.now": ["time.process_time_ns()"],
         "Bank.of_class": ["os.getcwd()"],
         "Bank.share": ["Bank.count = ..."],
-        "Bank.use_attribute": ["time.time()"],
-        "Bank.use_super": ["time.time()"],
+        "Bank.use_attribute": ["time.process_time()"],
+        "Bank.use_super": ["time.process_time()"],
     }
 
 
@@ -612,7 +619,7 @@ class Free:
         return self._age()
 
     def _age(self) -> float:
-        return time.time()
+        return time.process_time()
 
     @in_caller(WaitLoop())
     def wait_for(self) -> None:
@@ -637,12 +644,12 @@ def test_a_readonly_method_is_read_if_another_method_calls_it() -> None:
         def check(self) -> float:
             return self.age()
 
-    assert {finding.what for finding in findings(Less)} == {"time.time()", "hash()"}
+    assert {finding.what for finding in findings(Less)} == {"time.process_time()", "hash()"}
 
 
 @dataclasses.dataclass
 class Record:
-    made: float = dataclasses.field(default_factory=time.time)
+    made: float = dataclasses.field(default_factory=time.process_time)
 
     def get(self) -> float:
         return self.made
@@ -651,7 +658,7 @@ class Record:
 class Adjustable:
     """Has defaults that its objects replace."""
 
-    clock: Any = time.time
+    clock: Any = time.process_time
     environ = os.environ
 
     def __init__(self, clock: Any) -> None:
@@ -667,7 +674,7 @@ def test_a_default_that_objects_replace_is_no_error() -> None:
 
 
 def test_the_constructor_of_a_dataclass_is_read() -> None:
-    assert [finding.what for finding in findings(Record)] == ["time.time()"]
+    assert [finding.what for finding in findings(Record)] == ["time.process_time()"]
 
 
 # Odd classes.
@@ -694,7 +701,7 @@ class OfMeta(metaclass=Meta):
         return self.missing.more  # type: ignore[attr-defined,no-any-return]
 
     def tell(self) -> float:
-        return time.time()
+        return time.process_time()
 
 
 class Slotted:
@@ -735,7 +742,7 @@ def test_odd_classes_raise_nothing() -> None:
     for cls in (Pair, Shape, Box, Suit, Slotted, made, exec_made["NoSource"]):
         assert findings(cls) == []
     assert _findings(Described, {"act": 0, "worse": 0, "partial": 0, "context": 0, "missing": 0}) == []
-    assert [finding.what for finding in findings(OfMeta)] == ["time.time()"]
+    assert [finding.what for finding in findings(OfMeta)] == ["time.process_time()"]
 
 
 # Decorating.
@@ -754,8 +761,8 @@ def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
         concoord.replicated(Clock)
     line = deeper.__code__.co_firstlineno + 1
     assert str(caught.value).startswith(
-        f"Clock.look reads the clock of its replica: time.perf_counter() at {__file__}:{line}. "
-        "Use concoord.now(), or pass the time as an argument.\n"
+        f"Clock.look reads a clock of its own process: time.process_time() at {__file__}:{line}. "
+        "Use time.monotonic() or time.time().\n"
     )
     assert "hash" not in str(caught.value)
     assert 'determinism="warn"' in str(caught.value)
@@ -764,7 +771,7 @@ def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
 def test_certain_errors_may_be_warned_of_instead() -> None:
     with pytest.warns(NondeterminismWarning) as caught:
         concoord.replicated(determinism="warn")(Clock)
-    assert ["time.perf_counter()" in str(each.message) for each in caught] == [True, False]
+    assert ["time.process_time()" in str(each.message) for each in caught] == [True, False]
     assert {each.filename for each in caught} == {__file__}
     assert caught[0].lineno == deeper.__code__.co_firstlineno + 1
 

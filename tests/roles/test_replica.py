@@ -66,7 +66,7 @@ def replica() -> Any:
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.participant.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
-    role._service, role._supervisor, role._view = Service(core, Config(), now_s), FakeSupervisor(), view
+    role._service, role._supervisor, role._view = Service(core, Config(), now_s, bytes), FakeSupervisor(), view
     return role
 
 

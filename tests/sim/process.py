@@ -99,8 +99,9 @@ class Process:
         self.run_id = host.run_id
         self.pid = len(self.by_pid) + 1
         self.by_pid[self.pid] = self
-        #: The source of all random numbers of production.
+        #: The sources of all random numbers of production: ``entropy`` for the log, and ``rng`` for the rest.
         self.rng = host.scheduler.stream(f"{host.name}/{host.run_id}")
+        self.entropy = host.scheduler.stream(f"{host.name}/{host.run_id}/entropy")
         self._lag_rng = host.scheduler.stream(f"{host.name}/{host.run_id}/lag")
         self._draw_lag_s = lag_s
         self._soon: list[Handle] = []
@@ -415,6 +416,9 @@ class _Random(_Patched):
 class _Os(_Patched):
     def getpid(self) -> int:
         return Process.current.pid
+
+    def urandom(self, count: int) -> bytes:
+        return Process.current.entropy.randbytes(count)
 
     def pidfd_open(self, pid: int) -> int:
         if not Process.by_pid[pid].is_alive:

@@ -30,7 +30,7 @@ class Node:
     def __init__(self, me: Member, view: View, config: Config, now_s: float) -> None:
         self.me = me
         rng = random.Random(me.incarnation)
-        self.service = Service(Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s), config, now_s)
+        self.service = Service(Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s), config, now_s, bytes)
         self.executor = StateMachine("here", config)
         #: Seconds by which its wall clock is ahead of the others'.
         self.wall_ahead_s = 0.0

@@ -1,0 +1,55 @@
+"""Decide who gets the log's time and random numbers, and who gets the real ones.
+
+Only the thread that executes a call gets the log's. Even on that thread the real ones go to code whose results never
+reach the replicated state, and that may run on one replica and not on another: a module while it is being imported,
+``logging``, and the rest of ``_OUTSIDERS``.
+"""
+
+from __future__ import annotations
+
+import sys
+from threading import get_ident
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.context import CallContext, executing
+
+#: These modules only pass a request on, so the asker is whoever called them.
+_GO_BETWEENS = frozenset({"random", "secrets", "uuid"})
+#: The packages that write log lines, wait for real time to pass, or draw names that only this process uses.
+_OUTSIDERS = frozenset(
+    {"asyncio", "cloudpickle", "concurrent", "logging", "multiprocessing", "queue", "selectors", "subprocess"}
+    | {"ray", "tempfile", "threading", "_pytest"}
+)
+#: In a local ensemble, a finalizer may run the client in the middle of a method.
+_CLIENT = (f"{PACKAGE}.client.", f"{PACKAGE}.testing.")
+
+
+class Inside:
+    """Says which thread executes slots and reads."""
+
+    #: The thread's ident. It is 0 while that thread imports a module, and if there is no such thread.
+    thread = 0
+
+
+def sandboxed_call() -> CallContext | None:
+    """Return the call that this thread executes, if that call takes its time and random numbers from the log."""
+    call = executing() if Inside.thread == get_ident() else None
+    return call if call is not None and call.effects.is_sandboxed else None
+
+
+def asker() -> tuple[CallContext | None, str]:
+    """Return the call for which a replaced function runs, and the installed package that has called that function.
+
+    The call is None if the real function should run. The package is "" for code that was sent by value. Only the
+    replaced function itself may ask this, since the answer depends on its caller's frame.
+    """
+    call = sandboxed_call()
+    if call is None:
+        return None, ""
+    frame = sys._getframe(2)
+    while (module := str(frame.f_globals.get("__name__"))) in _GO_BETWEENS and frame.f_back is not None:
+        frame = frame.f_back
+    package = module.partition(".")[0]
+    if package in _OUTSIDERS or module.startswith(_CLIENT):
+        return None, ""
+    return call, package if frame.f_globals.get("__spec__") else ""

@@ -1,0 +1,135 @@
+"""The functions of ``time`` and ``datetime``, as replicated code sees them.
+
+The wall clock is that of ``concoord.now()``, and the monotonic clocks are ensemble time. Both stand still during a
+call. The local time zone is UTC, since the replicas' machines may be in different zones.
+
+Each replacement takes the call's effects, the real function, and then that function's own arguments.
+"""
+
+from __future__ import annotations
+
+import calendar
+import gc
+import time
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, timezone, tzinfo
+from functools import partial
+from types import BuiltinFunctionType, ClassMethodDescriptorType
+from typing import Any
+
+from concoord_ray.executor.askers import asker
+from concoord_ray.executor.patches import Assignment, Patch, Redirect
+from concoord_ray.runtime.context import Effects
+
+#: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
+_UPTIME_NS = 10**15
+_UTC = timezone.utc
+_from_timestamp = vars(datetime)["fromtimestamp"]
+
+
+def _in_utc(effects: Effects, seconds: float | None) -> time.struct_time:
+    return time.gmtime(effects.wall_ns / 1e9 if seconds is None else seconds)
+
+
+def _gmtime(effects: Effects, real: Any, seconds: float | None = None, /) -> Any:
+    return real(effects.wall_ns / 1e9 if seconds is None else seconds)
+
+
+_TIME: dict[str, Callable[..., Any]] = {
+    "time": lambda effects, _: effects.wall_ns / 1e9,
+    "time_ns": lambda effects, _: effects.wall_ns,
+    **dict.fromkeys(("monotonic", "perf_counter"), lambda effects, _: (effects.time_ns + _UPTIME_NS) / 1e9),
+    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda effects, _: effects.time_ns + _UPTIME_NS),
+    "gmtime": _gmtime,
+    "localtime": lambda effects, _, seconds=None: _in_utc(effects, seconds),
+    "ctime": lambda effects, _, seconds=None: time.asctime(_in_utc(effects, seconds)),
+    "asctime": lambda effects, real, fields=None: real(fields or _in_utc(effects, None)),
+    "strftime": lambda effects, real, form, fields=None: real(form, fields or _in_utc(effects, None)),
+    "mktime": lambda _effects, _, fields: float(calendar.timegm(fields)),
+}
+
+
+def _fromtimestamp(_effects: Effects, _: Any, cls: type[datetime], timestamp: float, tz: tzinfo | None = None) -> Any:
+    moment = _from_timestamp(cls, timestamp, _UTC if tz is None else tz)
+    return moment.replace(tzinfo=None) if tz is None else moment
+
+
+def _now(effects: Effects, real: Any, cls: type[datetime], tz: tzinfo | None = None) -> Any:
+    return _fromtimestamp(effects, real, cls, effects.wall_ns // 1000 / 1e6, tz)
+
+
+def _aware(moment: datetime) -> datetime:
+    return datetime.replace(moment, tzinfo=_UTC) if moment.utcoffset() is None else moment
+
+
+#: The replacements for methods. After the real method they take the class or the instance.
+_METHODS: dict[tuple[type, str], Callable[..., Any]] = {
+    (datetime, "now"): _now,
+    (datetime, "utcnow"): _now,
+    (datetime, "fromtimestamp"): _fromtimestamp,
+    (datetime, "timestamp"): lambda _, real, moment: real(_aware(moment)),
+    (datetime, "astimezone"): lambda _, real, moment, tz=None: real(_aware(moment), _UTC if tz is None else tz),
+    (date, "today"): lambda effects, _, cls: cls.fromtimestamp(effects.wall_ns // 1000 / 1e6),
+    (date, "fromtimestamp"): lambda _effects, _, cls, timestamp: cls(*time.gmtime(timestamp)[:3]),
+}
+_REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
+
+
+def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that runs ``replacement`` for replicated code, and else the real function."""
+
+    def choose(real: Any, /, *args: Any, **kwargs: Any) -> Any:
+        call, _ = asker()
+        return real(*args, **kwargs) if call is None else replacement(call.effects, real, *args, **kwargs)
+
+    return choose
+
+
+class _LookedUp(partial[Any]):
+    """A replaced method after it was looked up. It is pickled as the real one is: as an attribute of its owner."""
+
+    __self__: Any
+    __name__: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self.__self__, self.__name__)
+
+
+class _Replaced:
+    """A descriptor that stands for a method or class method of ``datetime`` or ``date``."""
+
+    def __init__(self, real: Any, replacement: Callable[..., Any]) -> None:
+        self._real = real
+        self._choose = _choosing(replacement)
+
+    def __get__(self, instance: Any, cls: type) -> _LookedUp:
+        target = cls if type(self._real) is ClassMethodDescriptorType else instance
+        method = _LookedUp(self._choose, self._real) if target is None else _LookedUp(self._choose, self._real, target)
+        method.__self__, method.__name__ = cls if target is None else target, self._real.__name__
+        return method
+
+
+def clock_patches() -> Iterator[Patch]:
+    """Yield the patches of ``time`` and ``datetime``."""
+    for name, replacement in _TIME.items():
+        if type(function := getattr(time, name)) is BuiltinFunctionType:  # Else a test has put its own clock there.
+            yield Redirect(function, _choosing(replacement))
+    for (cls, name), replacement in _METHODS.items():
+        yield Assignment(cls, name, _Replaced(_REAL[cls, name], replacement))
+
+
+def bound_clocks() -> Iterator[Any]:
+    """Yield the bound methods that exist already, as after ``Field(default_factory=datetime.now)``.
+
+    The patches of their classes do not reach them. This looks at all objects of the process.
+    """
+    for each in gc.get_referrers(datetime, date):
+        if type(each) is BuiltinFunctionType and each.__name__ in ("now", "utcnow", "today"):
+            yield each
+
+
+def bound_clock_patch(method: Any) -> Patch:
+    """Return the patch for one of the ``bound_clocks``."""
+    cls = method.__self__
+    replacement = _METHODS[date if method.__name__ == "today" else datetime, method.__name__]
+    return Redirect(method, _choosing(lambda effects, real, *args, **kw: replacement(effects, real, cls, *args, **kw)))

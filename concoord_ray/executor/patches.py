@@ -1,0 +1,117 @@
+"""Replace functions of the standard library that are written in C, and put them back.
+
+Assigning to ``time.monotonic`` would not reach a module that has run ``from time import monotonic`` before, and pickle
+would refuse the function that such a module holds. So ``Redirect`` changes the function object itself, which keeps its
+identity and its pickle. The library ``time-machine`` does much the same, but for all threads at once, and neither for
+the monotonic clock nor for entropy.
+
+This is the only module that knows how CPython lays out its objects. It checks the layout before it writes.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import operator
+from collections.abc import Callable
+from types import BuiltinFunctionType, ModuleType
+from typing import Any, Protocol
+
+#: The fields of a ``PyCFunctionObject`` after its header.
+_Fields = ctypes.c_size_t * 5
+_DEFINITION, _SELF, _MODULE, _WEAK_REFERENCES, _VECTORCALL = range(5)
+#: A ``PyMethodDef``: name, C function, flags and docstring.
+_Definition = ctypes.c_size_t * 4
+#: ``METH_VARARGS | METH_KEYWORDS``: the C function takes (self, args, kwargs), just as ``PyObject_Call`` does.
+_ANY_ARGUMENTS = 3
+_CALL = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p).value
+
+_new_function = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_size_t, ctypes.py_object, ctypes.py_object)(
+    ("PyCFunction_NewEx", ctypes.pythonapi)
+)
+_keep_for_ever = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+_type_modified = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", ctypes.pythonapi))
+
+_ABSENT = object()
+
+
+class Patch(Protocol):
+    """One change of the process that can be undone."""
+
+    def apply(self) -> None:
+        """Make the change."""
+
+    def undo(self) -> None:
+        """Take the change back."""
+
+
+class Redirect:
+    """Makes every call of a builtin function a call of ``replacement(real, *args, **kwargs)``.
+
+    ``real`` does what the function did before.
+    """
+
+    def __init__(self, function: Any, replacement: Callable[..., Any]) -> None:
+        """Raises RuntimeError if this interpreter's builtin functions are not laid out as in CPython 3.10 to 3.14."""
+        owner, fields = function.__self__, _Fields.from_address(id(function) + object.__basicsize__)
+        if BuiltinFunctionType.__basicsize__ != object.__basicsize__ + ctypes.sizeof(fields) or (
+            fields[_SELF] != id(owner)
+        ):
+            raise RuntimeError(f"{function!r} cannot be replaced in this Python. Use a release build of CPython.")
+        name, _, _, docstring = _Definition.from_address(fields[_DEFINITION])
+        definition = _Definition(name, _CALL, _ANY_ARGUMENTS, docstring)
+        real = _new_function(fields[_DEFINITION], owner, function.__module__)
+        stand_in = _stand_in(owner, replacement.__get__(real))
+        # Another thread may still be inside the replacement after ``undo``.
+        _keep_for_ever((function, definition))
+        _keep_for_ever(stand_in)
+        self._fields = fields
+        self._before = fields[_DEFINITION : _SELF + 1], fields[_VECTORCALL]
+        self._after = [ctypes.addressof(definition), id(stand_in)], 0
+
+    def apply(self) -> None:
+        """Redirect the function. The statement calls nothing, so no other thread sees half of the change."""
+        self._fields[:_MODULE], self._fields[_VECTORCALL] = self._after
+
+    def undo(self) -> None:
+        """Let the function be itself again."""
+        self._fields[:_MODULE], self._fields[_VECTORCALL] = self._before
+
+
+def _stand_in(owner: Any, call: Callable[..., Any]) -> Any:
+    """Return the ``__self__`` of a redirected function: calling it runs ``call``, and pickle takes it for ``owner``.
+
+    Pickle stores a builtin function by its name if ``__self__`` is a module, and else as an attribute of ``__self__``.
+    """
+    members = {"__call__": staticmethod(call), "__reduce__": lambda _: (operator.getitem, ((owner,), 0))}
+    if isinstance(owner, type):
+        return type(owner.__name__, (), members)()
+    return type("module", (ModuleType,), members)(getattr(owner, "__name__", type(owner).__module__))
+
+
+class Assignment:
+    """Sets an attribute of a module, an instance or a class, even of a class that is written in C."""
+
+    def __init__(self, owner: Any, name: str, value: Any) -> None:
+        self._class = owner if isinstance(owner, type) else None
+        self._members: dict[str, Any] = vars(owner) if self._class is None else gc.get_referents(vars(owner))[0]
+        self._name = name
+        self._value = value
+        self._before = _ABSENT
+
+    def apply(self) -> None:
+        """Set the attribute."""
+        self._before = self._members.get(self._name, _ABSENT)
+        self._set(self._value)
+
+    def undo(self) -> None:
+        """Give the attribute its earlier value, or remove it if it had none."""
+        self._set(self._before)
+
+    def _set(self, value: Any) -> None:
+        if value is _ABSENT:
+            del self._members[self._name]
+        else:
+            self._members[self._name] = value
+        if self._class is not None:
+            _type_modified(self._class)

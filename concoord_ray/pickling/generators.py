@@ -1,0 +1,61 @@
+"""Shared generators: the random generators that belong to an installed module, such as the one of ``numpy.random``.
+
+An executor seeds them anew for each call, so their state is no part of any object. A value that refers to one, as
+``from random import choice`` does, is pickled with the generator's **place** instead of a copy. A place is a name for
+``pkgutil.resolve_name``, such as "torch:default_generator".
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Any
+
+from concoord_ray.runtime.introspection import identity, type_name
+
+#: The names of the types of generators, without their modules.
+TYPE_NAMES = frozenset({"Random", "RandomState", "Generator"})
+_KINDS = frozenset({"random.Random", "numpy.RandomState", "numpy.Generator", "torch.Generator"})
+#: The place of the generator behind the functions of ``random``.
+OF_RANDOM = "random:seed.__self__"
+_WELL_KNOWN = (OF_RANDOM, "numpy.random:rand.__self__", "torch:default_generator")
+
+#: The place of each generator that ``share`` has found, and the generator, by its identity.
+_places: dict[int, tuple[str, Any]] = {}
+
+
+def kind_of(value: Any) -> str:
+    """Return the package and type of a generator, such as "numpy.Generator". Return "" for any other value."""
+    name = type_name(type(value))
+    kind = f"{name.partition('.')[0]}.{name.rpartition('.')[2]}"
+    return kind if kind in _KINDS else ""
+
+
+def well_known() -> Iterator[tuple[str, Any]]:
+    """Yield (place, generator) for the global generators of ``random``, NumPy and PyTorch, if these are imported."""
+    for place in _WELL_KNOWN:
+        module, _, path = place.partition(":")
+        try:
+            generator = attrgetter(path)(sys.modules.get(module))
+        except AttributeError:  # The module is not imported, or not completely.
+            continue
+        if kind_of(generator):
+            yield place, generator
+
+
+def place_of(generator: Any) -> str | None:
+    """Return the place of a shared generator, and None for any other value."""
+    found = _places.get(identity(generator))
+    return found[0] if found else next((place for place, each in well_known() if each is generator), None)
+
+
+def share(module: str) -> Iterator[tuple[str, Any]]:
+    """Record the generators among the globals of a module that was just imported, and yield each after its place.
+
+    A generator that has a place already keeps it, and is left out.
+    """
+    for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
+        if kind_of(value) and not place_of(value):
+            found = _places[identity(value)] = f"{module}:{name}", value
+            yield found
