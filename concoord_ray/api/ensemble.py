@@ -569,7 +569,8 @@ def delete(
     GrantLost. Raises NoSuchObject if there is no such object.
 
     A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
-    new object, and it is no error if the key had none.
+    new object, and it is no error if the key had none. A key that is held cannot be deleted even with ``force``, since
+    its holder's release would reach the new object.
     """
     handle = handle_of(target, ensemble, namespace)
     if (object_id := _present_id(handle)) is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -118,7 +119,11 @@ class Lifecycle:
     def delete(self, command: Delete) -> Answer:
         """Delete an object, and the nameless objects that only it referred to. A family goes with its keys."""
         advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
-        if not command.force and (held := self._if_held(command.object_id, advice)):
+        info = self._calls.state.objects.info(command.object_id)
+        is_key = info is not None and bool(info.subscript)
+        if is_key:  # The holder's release would reach the key's next object, and free another caller's grant.
+            advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
+        if (is_key or not command.force) and (held := self._if_held(command.object_id, advice, is_key=is_key)):
             return held
         object_ids = [each.info.object_id for each in self._calls.state.objects.with_keyed(command.object_id)]
         if not self._delete(object_ids):
@@ -172,15 +177,21 @@ class Lifecycle:
             self._collect((context.object_id,))
         return error
 
-    def _if_held(self, object_id: int, advice: str) -> Answer | None:
-        """Return a refusal if somebody holds a grant of the object or of one of its keys, and None otherwise."""
+    def _if_held(self, object_id: int, advice: str, *, is_key: bool = False) -> Answer | None:
+        """Return a refusal if somebody holds a grant of the object or of one of its keys, and None otherwise.
+
+        With ``is_key``, a caller counts as a holder until it has tried to release, even if its ``ttl`` is over.
+        """
         state = self._calls.state
         in_use: dict[int, list[Primitive]] = {}
-        for held in (held for session in state.sessions.values() for held in session.holdings.values()):
-            for primitive in held:
+        late: list[int] = []
+        for session in state.sessions.values():
+            for primitive in chain.from_iterable(session.holdings.values()):
                 in_use.setdefault(primitive.object_id, []).append(primitive)
+                if is_key and primitive.object_id == object_id:
+                    late.append(session.id)
         for record in state.objects.with_keyed(object_id):
-            for holder in self._holders(record, in_use.get(record.info.object_id, [])):
+            for holder in chain(self._holders(record, in_use.get(record.info.object_id, [])), late):
                 text = f"{named(record.info)} is held by {self._calls.describe(holder)}, so nothing was changed."
                 return refuse(ObjectHeld(f"{text} {advice}."))
         return None

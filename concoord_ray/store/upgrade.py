@@ -16,7 +16,8 @@ import inspect
 import io
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import cache, partial
+from functools import partial
+from operator import attrgetter
 from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, NoReturn
 
@@ -78,11 +79,14 @@ def upgrade(
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled)))
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
-        copies = []
-        for alike in _by_code(records):
-            groups = list(dict.fromkeys(record.group for record in alike))
-            rebuild = migrating.rebuild = Rebuild(groups, library, effects, inbound, names)
-            copies.append((rebuild, _migrated(rebuild, alike, command, codes, migrating)))
+        copies, by_id, batches = [], dict(library.by_id), _batches(records, _what_is_alike)
+        for batch in batches:  # The loop may append to the list.
+            groups = list(dict.fromkeys(record.group for record in batch))
+            rebuild = migrating.rebuild = Rebuild(groups, library, effects, inbound, names, by_id)
+            try:
+                copies.append((rebuild, _migrated(rebuild, batch, command, codes, migrating)))
+            except _WouldShare:
+                batches += _batches(batch, attrgetter("group"))
         for record in records:
             _describe_anew(record, command, codes[0])
         for rebuild, loaded in copies:
@@ -96,13 +100,17 @@ def upgrade(
             library.release(code)
 
 
-def _by_code(records: Iterable[Record]) -> Iterable[list[Record]]:
-    """Sort objects into lists whose groups can be copied by one pickle, which is much faster than one for each."""
-    lists: dict[object, list[Record]] = {}
+def _batches(records: Iterable[Record], key: Callable[[Record], object]) -> list[list[Record]]:
+    by_key: dict[object, list[Record]] = {}
     for record in records:
-        group = record.group
-        lists.setdefault(group.codes if group.data is None and group.frozen is None else group, []).append(record)
-    return lists.values()
+        by_key.setdefault(key(record), []).append(record)
+    return list(by_key.values())
+
+
+def _what_is_alike(record: Record) -> object:
+    """Return a value that is equal for groups which one pickle can copy. That is much faster than one for each."""
+    group = record.group
+    return group.codes if group.data is None and group.frozen is None else group
 
 
 def _is_recompiled(record: Record, command: Upgrade) -> bool:
@@ -121,7 +129,6 @@ def _migrated(
     migrates = bool(command.migrate) and any(_migrates(record, command) for record in records)
     loaded = rebuild.load_upgraded(records, codes, migrates=migrates)
     others, n_alarms = by_identity(loaded.instances.values()), len(migrating.alarms)
-    migrate = cache(partial(rebuild.receive, command.migrate))
     for record in records:
         object_id = record.info.object_id
         instance, context = loaded.instances[object_id], CallContext(migrating, 0, 0, "", object_id)
@@ -130,7 +137,8 @@ def _migrated(
         if type(instance) is Blueprint:
             context.run(instance.prepare, (codes[0].cls,))
         elif migrates and _migrates(record, command):
-            context.run(migrate(), (instance,))
+            # Each object gets its own copy of the function, or groups might come to share one of its variables.
+            context.run(rebuild.receive(command.migrate), (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check(instance, others)
     deleted = [loaded.instances.get(each) for each in rebuild.group.deleted]
@@ -199,7 +207,7 @@ def align(group: Group, names: dict[str, Any], library: Library, effects: Effect
     for record in group.objects.values() if changes else ():
         changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
     if changes:
-        rebuild = Rebuild([group], library, effects, inbound, changes)
+        rebuild = Rebuild([group], library, effects, inbound, changes, dict(library.by_id))
         rebuild.swap(rebuild.load_again())
 
 
@@ -243,20 +251,34 @@ class _NeedsDefaults(Exception):
     """
 
 
+class _WouldShare(Exception):
+    """Raised to copy groups one by one, because each needs its own copy of a variable of the old code."""
+
+
 class Rebuild(Reader):
     """Loads a copy of a group with other classes, and then replaces the group's data by the copy."""
 
     def __init__(
-        self, groups: list[Group], library: Library, effects: Effects, inbound: InboundReferences, names: dict[str, Any]
+        self,
+        groups: list[Group],
+        library: Library,
+        effects: Effects,
+        inbound: InboundReferences,
+        names: dict[str, Any],
+        by_id: dict[Any, Any],
     ) -> None:
-        """``names`` are the new classes, by "module:Class". Several ``groups`` must be running, with equal codes."""
+        """Several ``groups`` must be running, and have the same codes.
+
+        ``names`` are the new classes, by "module:Class". ``by_id`` is a copy of ``Library.by_id``, to which the classes
+        that arrive are added.
+        """
         super().__init__(library, effects)
         self._groups = groups
         #: The one group, or a stand-in with the objects of all.
         self.group = group = groups[0] if len(groups) == 1 else _union(groups)
         self._inbound = inbound
         self._names = dict(names)
-        self._by_id = dict(library.by_id)
+        self._by_id = by_id
         self._table = ClassTable(self._by_id, [self._names], replaces=True)
         #: Every ``Code`` that the group will have, and the ``Code`` of each object.
         self._codes: list[Code] = []
@@ -308,6 +330,7 @@ class Rebuild(Reader):
         """
         table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
         function: Callable[[Any], Any] = table.load(pickled)
+        self._by_id.update(table.received)
         for cls in table.classes():
             self._use(cls)
         return function
@@ -451,7 +474,10 @@ class Rebuild(Reader):
                 is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
                 if is_code or _are_equal(self._copy(code_id, name), values[name]):
                     return values[name]
-        return self._copy(code_id, name)
+        copy = self._copy(code_id, name)
+        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
+            raise _WouldShare
+        return copy
 
     def _copy(self, code_id: bytes, name: str) -> Any:
         key = code_id, ("copy", name)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import random
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.machine.freezing import freeze
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import BoundedSemaphore, Condition, RateLimiter, RLock, RWLock, Semaphore
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, FaultKind, Resume
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.store.table import refuse
 from tests.machine.log import Client, Handle, Log, calling, creation, describe, error, refused, result, upgrading
 from tests.machine.restored import RestoredLog
 from tests.machine.test_quarantine import Fixed, JudgedLog, Worker, in_cents
@@ -137,6 +139,7 @@ def test_a_holder_whose_ttl_is_over_cannot_release_the_next_holder(log: JudgedLo
     locks, other = family(client, Lock), log.open()
     ask(client, locks, 1, "acquire", ttl=1)
     log.pass_time(2)
+    assert refused(client.ask(Delete(id_of(log, "all[1]"), force=True))) == "ObjectHeld"
     ask(other, locks, 1, "acquire")
     assert isinstance(error(client.ask(of_key(locks, 1, "release"))), RuntimeError)
     ask(other, locks, 1, "release")
@@ -299,6 +302,46 @@ def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> 
         assert [ask(client, each, key, "add") for key in range(4)] == [1100, 1200, 1300, 100]
     assert ask(client, workers, 0, "acquire") is True
     assert client.send(of_key(workers, 9, "acquire")) == []
+
+
+@pytest.mark.parametrize("of_migrate", [False, True])
+def test_an_upgrade_does_not_make_keys_share_a_value(log: JudgedLog, client: Client, of_migrate: bool) -> None:
+    class Noting:
+        shared: ClassVar[list[int]] = []
+
+        def __init__(self) -> None:
+            self.notes = [] if of_migrate else self.shared
+
+        def note(self) -> int:
+            self.notes.append(1)
+            return len(self.notes)
+
+    class Later(Noting): ...
+
+    notes: list[int] = []
+    all_keys = family(client, Noting)
+    for key in range(2):
+        ask(client, all_keys, key, "note")
+    client.upgrade(all_keys, Later, lambda it: of_migrate and setattr(it, "notes", notes))
+    assert ask(client, all_keys, 0, "note") == ask(client, all_keys, 1, "note")
+
+
+def test_a_family_from_another_python_works_after_an_upgrade(log: JudgedLog, client: Client) -> None:
+    class Local(Worker): ...
+
+    workers = family(client, Local)
+    ask(client, workers, 1, "add")
+    moving = StateMachine("here")
+    moving.restore(log.machines[0].snapshot(), load=False)
+    for code in moving.objects.library.codes.values():
+        code.stored = replace(code.stored, python=(3, 1))
+    log.machines[0].restore(moving.snapshot())
+    assert len(log.machines[0].state.unreadable) == 2
+    for object_id in list(log.machines[0].state.unreadable):
+        freeze(log.machines[0].calls, object_id, refuse(concoord.StorageError("frozen")))
+    log.machines[0].take_applied()
+    client.upgrade(workers, Local)
+    assert [ask(client, workers, key, "add") for key in (1, 2)] == [2, 1]
 
 
 def test_holders_and_waiters_of_all_keys_outlast_an_upgrade(log: JudgedLog, client: Client) -> None:
