@@ -108,7 +108,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     truncate_slots: int = 4096
     #: New commands wait while the part of the log that some replica still needs is larger than this.
     max_log_bytes: int = 256 << 20
-    #: Slots between comparisons of the replicas' states, which find methods that are not deterministic.
+    #: Slots between comparisons of a sample of all objects. An object of a user's class is also compared a second after
+    #: each call to it.
     digest_interval_slots: int = 1000
 
     # The replicated state. Beyond these limits new calls fail with Overloaded.

@@ -12,7 +12,8 @@ from inspect import Parameter, Signature
 from typing import Any
 
 from concoord_ray.errors import IdempotencyError
-from concoord_ray.pickling.digest import TooTangled, exact_digest
+from concoord_ray.pickling.comparing import Unreadable, fingerprints
+from concoord_ray.pickling.digest import TooTangled
 from concoord_ray.pickling.values import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
 from concoord_ray.runtime.methods import key_refusal
@@ -48,11 +49,11 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
                 name: each for name, each in bound.items() if not _is_default(each, signature.parameters[name])
             }
     try:
-        return CallKey(str.__str__(key), exact_digest(arguments, instead=_instead))
-    except TooTangled as error:
+        return CallKey(str.__str__(key), *fingerprints(arguments, _instead))
+    except (TooTangled, Unreadable) as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
-            f"executed. With an idempotency key, pass them in a flatter form, for example with ids as references."
+            f"executed. With an idempotency key, pass them in a simpler form, for example with ids as references."
         ) from None
 
 
@@ -74,7 +75,7 @@ def _instead(value: Any) -> list[Any] | None:
     """Return what stands for a handle or a class in a fingerprint, or None for any other value.
 
     For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
-    name without the module, since the module's name depends on how its file was started.
+    name, to which ``fingerprints`` adds the module.
     """
     if isinstance(value, type):
         return ["handle" if issubclass(value, Reference) else value.__name__]

@@ -567,6 +567,7 @@ class EnsembleStatus:
     nodes_kept_alive: tuple[str, ...] = ()
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
+    #: They also name the objects and methods in which the replicas have lately differed.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
@@ -662,7 +663,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
-        notes=(*placement.notes_of(seen), *_slow_methods(load), *_archive_notes(archive)),
+        notes=(*placement.notes_of(seen), *_slow_methods(load), *_archive_notes(archive), *_divergences(reports)),
         load=load,
         archive_lag_s=None if archive is None else archive.lag_s,
     )
@@ -678,6 +679,11 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
     if report is None or not (report.error or report.is_late):
         return []
     return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
+
+
+def _divergences(reports: Mapping[actors.Key, MemberReport]) -> list[str]:
+    """Return a note for each difference between the replicas that any of them remembers, the oldest first."""
+    return [each.text for each in sorted({each for report in reports.values() for each in report.divergences})]
 
 
 def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:

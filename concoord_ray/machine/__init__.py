@@ -12,5 +12,6 @@ Each module imports only from those below it:
 - ``snapshot``: turns the state into bytes, and back.
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
 - ``state``: declares the state that all of these work on.
+- ``checkpoints``: decides which objects the replicas compare, and when.
 - ``reply_digests``: computes digests of replies, so that replicas can compare them.
 """

@@ -27,6 +27,7 @@ from concoord_ray.errors import (
     Overloaded,
     ResultTooLarge,
 )
+from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import named
@@ -487,8 +488,10 @@ class Calls(Host):
             if record is not None and record.suspension is not None:
                 alarm.deadline_ns = ON_HOLD_NS
                 self.state.timers.set(alarm)
-            elif (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
-                self._timer_raised(alarm.primitive, error)
+            else:
+                note_run(self.state, owner, alarm.primitive._name.rpartition(".")[2])
+                if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
+                    self._timer_raised(alarm.primitive, error)
         elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
         growth[owner] = growth.get(owner, 0) + self.state.timers.n_set - before - 1

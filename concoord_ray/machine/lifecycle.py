@@ -11,6 +11,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectExists, ObjectHeld, Overloaded, ProtocolViolation
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.freezing import is_suspended
 from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.pickling.state import named
@@ -54,6 +55,8 @@ class Lifecycle:
         answer = self._create(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         state.objects.next_id = object_id + 1
+        if state.objects.record(object_id) is not None:
+            note_run(state, object_id, "__init__")
         return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
 
     def construct(self, session: Session, seq: int, command: Construct) -> Answer:
@@ -69,6 +72,7 @@ class Lifecycle:
         if answer.outcome is not Outcome.VALUE:
             return self._calls.note_error(command.object_id, "__init__", answer)
         unused_id = state.objects.replace_by_last(command.object_id)
+        note_run(state, command.object_id, "__init__")
         state.keepers.forget((unused_id,))
         self._fail_waiters((command.object_id,), "The object was constructed again while this call waited in it.")
         self._collect((unused_id,))
@@ -84,6 +88,7 @@ class Lifecycle:
             error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
         if error is not None:
             return self._calls.note_error(command.object_id, "the upgrade", error)
+        note_run(self._calls.state, command.object_id, "migrate")
         return value(self._calls.state.objects.info(command.object_id))
 
     def reinstate(self, command: Reinstate) -> Answer:

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.comparing import Sampler
 from concoord_ray.protocol.commands import ObjectInfo, Outcome
 from concoord_ray.protocol.results import ReplyDigest
 from concoord_ray.runtime.introspection import type_name
@@ -31,13 +31,15 @@ class ReplyDigests(msgspec.Struct, array_like=True):
     #: By class, method and object.
     running: dict[tuple[str, str, int], int] = {}
 
-    def add(self, class_name: str, method: str, reply: bytes, object_id: int) -> None:
-        """Add a reply, in the form that ``reply_digest`` returns."""
+    def add(self, class_name: str, method: str, reply: bytes, object_id: int) -> bool:
+        """Add a reply, in the form that ``reply_digest`` returns. Return False if that method of the object had one."""
         running = self.running
         key = class_name, method, object_id
-        if len(running) >= self.limit and key not in running:
+        is_first = key not in running
+        if is_first and len(running) >= self.limit:
             key = "", "", 0
         running[key] = zlib.crc32(reply, running.get(key, 0))
+        return is_first
 
     def pass_to_family(self, info: ObjectInfo) -> None:
         """Move the digests of a key's object to its family, so that a dropped object leaves nothing in the state."""
@@ -63,4 +65,4 @@ def reply_digest(outcome: Outcome, payload: bytes, result: Any, *, seed: int) ->
     if outcome is Outcome.RAISED and issubclass(type(result), BaseException):
         args = [_ADDRESS.sub("0x", arg) if type(arg) is str else arg for arg in _ARGS.__get__(result)]
         result = [type_name(type(result)), args]
-    return digest(result, budget=REPLY_NODES, seed=seed)
+    return Sampler(seed).digest(result, REPLY_NODES)

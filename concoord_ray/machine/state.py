@@ -93,6 +93,9 @@ class _PlainState(msgspec.Struct, kw_only=True):
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
+    #: The objects of users' classes whose code has run since the last ``DigestReport``, and when to compare them.
+    uncompared: dict[int, None] = {}
+    compare_at_ns: int | None = None
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

@@ -25,6 +25,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
+from concoord_ray.machine.checkpoints import begin_anew, checkpoint, compare_soon, note_run
 from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
 from concoord_ray.machine.keyed_calls import KeyedCalls
@@ -34,13 +35,13 @@ from concoord_ray.machine.reads import answer_read, uses_of_session
 from concoord_ray.machine.reply_digests import reply_digest
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
-from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import SKEW_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
+    EDITION,
     FIRST_EDITION,
     LARGE_BYTES,
     NO_SLOT_AFTER,
@@ -60,7 +61,6 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     ExpireSession,
-    FaultKind,
     Keep,
     ObjectInfo,
     OpenSession,
@@ -76,10 +76,10 @@ from concoord_ray.protocol.commands import (
     decode_command,
     decode_large_command,
 )
-from concoord_ray.protocol.marker import MARKER, Marker, mark
+from concoord_ray.protocol.marker import MARKER, Marker
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Owner
-from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest
+from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
@@ -87,9 +87,6 @@ from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
-#: A comparison of states covers at most this many objects, and this many values in each.
-_DIGEST_OBJECTS = 64
-_DIGEST_NODES = 500
 #: A fencing token consists of the generation and a counter of this many bits. The generation is the time of the last
 #: recovery in seconds, or 0. The counter holds more tokens than can be drawn in a second, and tokens stay below 2**63
 #: until the year 2106.
@@ -201,6 +198,7 @@ class StateMachine:
             if state.edition == FIRST_EDITION:
                 state.expiry_offset_ns = state.wall_ns - state.time_ns
             state.edition = batch.edition
+            begin_anew(state)  # Replicas may have restored different snapshots of a release that digests otherwise.
         if batch.entropy:
             state.entropy = batch.entropy
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
@@ -231,8 +229,9 @@ class StateMachine:
         if batch.stop_sign:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
-        if state.next_slot - state.digest_slot >= self._config.digest_interval_slots:
-            self._digest_state()
+        samples_all = not state.next_slot % self._config.digest_interval_slots
+        if samples_all or batch.compares:
+            self._digest_state(samples_all=samples_all)
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call."""
@@ -241,6 +240,7 @@ class StateMachine:
         calls.applied = Applied()
         applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
         applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
+        applied.compare_at_ns = state.compare_at_ns
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()
@@ -279,21 +279,14 @@ class StateMachine:
             self._run_ready(None)
             applied.quarantined = self.quarantined
 
-    def _digest_state(self) -> None:
+    def _digest_state(self, *, samples_all: bool) -> None:
         """Digest the state at this slot. Other replicas must reach the same digest at the same slot."""
-        state, slot = self.state, self.next_slot
+        state = self.state
         self.calls.marker.entry = AFTER_ENTRIES
-        objects = []
-        for info, instance in state.objects.instances(slot, _DIGEST_OBJECTS):
-            mark(info.object_id, "__getstate__", FaultKind.PICKLING)
-            found = digest(instance, budget=_DIGEST_NODES, seed=slot)
-            objects.append(ObjectDigest(info.object_id, info.class_name, found))
-        rest = (state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked, len(state.sessions))
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
-        replies, of_rest = state.reply_digests.take(), digest((*rest, len(state.keys)), budget=100, seed=slot)
-        report = DigestReport(slot, state.digest_slot, tuple(objects), replies, of_rest)
-        self.calls.applied.digests.append(report)
-        state.digest_slot = slot
+        report = checkpoint(state, samples_all=samples_all)
+        if state.edition == EDITION:  # Else some replies may have been digested by an earlier release, in its own way.
+            self.calls.applied.digests.append(report)
 
     # Entries.
 
@@ -421,13 +414,16 @@ class StateMachine:
         """Return the answer to a call whose method has run, or None if the call is parked or answered already."""
         state = self.calls.state
         if seq in session.answers:
+            note_run(state, object_id, method)
             state.grants.pop((session.id, seq), None)
             return None  # The call parked, and its own method then woke it, which stored the answer.
         if result is PARKED:
+            note_run(state, object_id, method)
             if seq in session.parked:
                 return None
             return raised(RuntimeError(f"{method} returned PARKED, but nothing was parked by this call"))
         if seq in session.parked:
+            note_run(state, object_id, method)
             self.calls.withdraw((session.parked[seq],))
             if type(result) is not Answer:
                 text = f"{method} must return what the blocking operation returned, since its caller has to wait"
@@ -443,7 +439,8 @@ class StateMachine:
         else:
             summary = reply_digest(answer.outcome, answer.payload, result, seed=state.next_slot)
         summary = _OUTCOME_BYTES[answer.outcome] + summary
-        state.reply_digests.add(state.objects.class_name(object_id), method, summary, object_id)
+        if state.reply_digests.add(state.objects.class_name(object_id), method, summary, object_id):
+            compare_soon(state, object_id)
         return answer
 
     # Commands about sessions and about the ensemble.

@@ -1,7 +1,9 @@
 """Compute the digest of any Python value: 16 bytes that are equal for equal values, in every process.
 
-Replicas compare the digests of their objects and replies to notice that they have diverged. The version of a class is a
-digest too. A *budget* limits the work for one digest, so only a sample of a large value is hashed.
+A *budget* limits the work for one digest, so only a sample of a large value is hashed.
+
+The digests of this module are stored: as the version of a class, for the variables of its code, and for the idempotency
+keys of release 0.1.0. So they must never change. ``comparing`` builds on these walks, and reads objects more exactly.
 """
 
 from __future__ import annotations
@@ -39,10 +41,10 @@ REACH = 10_000
 PLAIN = frozenset(map(identity, PLAIN_TYPES))
 _NUMBERS = frozenset(map(identity, (int, float, bool, type(None))))
 _TEXTS = frozenset(map(identity, (str, bytes)))
-#: The first byte of each token (see ``_Walk``) that is not MessagePack. No MessagePack value begins with this byte.
+#: The first byte of each token (see ``Walk``) that is not MessagePack. No MessagePack value begins with this byte.
 _MARK = b"\xc1"
 
-#: ``exact_digest`` walks an object that is part of a cycle once for each path that leads to it. The paths through a
+#: ``WholeWalk`` walks an object that is part of a cycle once for each path that leads to it. The paths through a
 #: graph are countless, so it gives up after this many repeated visits.
 _MAX_REPEATS = 200_000
 
@@ -51,7 +53,7 @@ _T = TypeVar("_T")
 
 
 class TooTangled(ValueError):
-    """A value is nested too deeply, or has too many cycles, for ``exact_digest``."""
+    """A value is nested too deeply, or has too many cycles, to be walked whole."""
 
 
 def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
@@ -79,7 +81,7 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
     A container that exceeds the budget contributes its size and as many consecutive items as the budget allows. The
     seed chooses where these items start.
     """
-    walk = _Walk(seed, instead)
+    walk = Walk(seed, instead)
     try:
         walk.add(value, max(1, budget))
     except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
@@ -87,14 +89,6 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
             raise
         walk.tokens = [encode_plain(type_name(type(error)))]
     return hashlib.blake2b(b"".join(walk.tokens), digest_size=16).digest()
-
-
-def exact_digest(value: Any, *, instead: Instead) -> bytes:
-    """Return a hash of a whole value, however large. Raises TooTangled if it cannot be walked whole.
-
-    Unlike ``digest``, it ignores the order of a dict's items, and includes the code and closure of a lambda.
-    """
-    return _WholeWalk(instead).hashed([value])
 
 
 def spread(seed: int, salt: int, size: int) -> int:
@@ -141,11 +135,15 @@ _ARRAYS: dict[str, Callable[[Any], Any]] = {
     "numpy.ma.MaskedArray": lambda array: array.data.flat,
     "pandas._libs.arrays.NDArrayBacked": lambda array: array._ndarray.flat,
 }
-_KNOWN = frozenset({*_CONTAINERS, *_SETS, *_ARRAYS})
+#: The types whose items a walk reads by itself.
+COLLECTIONS = frozenset({*_CONTAINERS, *_SETS})
+_KNOWN = frozenset({*COLLECTIONS, *_ARRAYS})
 _ITERATORS = frozenset({"builtins", "itertools", "_collections"})
 
 
-class _TypeInfo(NamedTuple):
+class TypeInfo(NamedTuple):
+    """What a walk knows about a class."""
+
     token: bytes
     #: The nearest base that is in ``_KNOWN`` or has its own ``__reduce__``.
     base: str
@@ -155,18 +153,19 @@ class _TypeInfo(NamedTuple):
     cached: frozenset[str]
 
 
-def _is_iterator(cls: type) -> bool:
+def is_iterator(cls: type) -> bool:
+    """Return whether a class is one of Python's own iterators."""
     return hasattr(cls, "__next__") and cls.__module__ in _ITERATORS
 
 
-def _kind_of(cls: type, name: str) -> _TypeInfo:
+def _kind_of(cls: type, name: str) -> TypeInfo:
     bases = [(type_name(base), vars(base)) for base in cls.__mro__]
     reducers = {identity(each): reducer for each, reducer in copyreg.dispatch_table.items()}
     reduce = reducers.get(identity(cls), lambda value: value.__reduce_ex__(4))
-    if _is_iterator(cls):
+    if is_iterator(cls):
         name, reduce = "iterator", lambda _: ""  # A restored iterator may have another type.
-    members = chain.from_iterable(own.items() for _, own in bases)
-    return _TypeInfo(
+    members = chain.from_iterable(own.items() for _, own in bases[:-1])  # The last is ``object``.
+    return TypeInfo(
         _MARK + encode_plain(name),
         next((base for base, _ in bases if base in _SETS), None)  # Its own ``__reduce__`` has no fixed order.
         or next(base for base, own in bases if base in _KNOWN or "__reduce__" in own or "__reduce_ex__" in own),
@@ -179,7 +178,7 @@ def _kind_of(cls: type, name: str) -> _TypeInfo:
 _BUILTIN = {identity(cls): _kind_of(cls, type_name(cls)) for cls in (list, tuple, dict, set, frozenset)}
 
 
-def _attributes(state: Any, kind: _TypeInfo) -> list[Any]:
+def _attributes(state: Any, kind: TypeInfo) -> list[Any]:
     """Return the names and values in a pickled state, sorted by name.
 
     A state that is not a dict of attributes is returned as a single value.
@@ -209,7 +208,7 @@ def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
     return types.issuperset(map(identity, map(type, values)))
 
 
-class _Walk:
+class Walk:
     """Walks over one value, and collects the *tokens*: the byte strings that are hashed to make the digest."""
 
     def __init__(self, seed: int, instead: Instead) -> None:
@@ -234,8 +233,7 @@ class _Walk:
         cls, left = type(value), budget - 1
         kind = self._kinds.get(identity(cls))
         if kind is None:
-            (name,) = self._instead(cls) or (type_name(cls),)
-            kind = self._kinds[identity(cls)] = _kind_of(cls, name)
+            kind = self._kinds[identity(cls)] = _kind_of(cls, self._name(cls))
         self.tokens.append(kind.token)
         if depth == MAX_DEPTH:
             return 1
@@ -246,14 +244,19 @@ class _Walk:
         elif identity(cls) in _BUILTIN:
             left -= self._add_entries(kind.base, value, left)
         else:
-            is_container = kind.base in _CONTAINERS or kind.base in _SETS
+            is_container = kind.base in COLLECTIONS
             left -= self._add_entries("list", self._state(value, kind, left), left // 2 if is_container else left)
             if is_container:
                 left -= self._add_entries(kind.base, value, left)
         del self._open[at]
         return budget - left
 
-    def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
+    def _name(self, cls: type) -> str:
+        """Return the name that stands for the type of a value."""
+        (name,) = self._instead(cls) or (type_name(cls),)
+        return str(name)
+
+    def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
         """Return the state that a snapshot would save of an object, except for the items of a container."""
         cls = type(value)
         try:
@@ -342,8 +345,11 @@ class _Walk:
         return cost
 
 
-class _WholeWalk(_Walk):
-    """A walk that ignores its budget, and treats the items of a dict as a set. Each object contributes one hash."""
+class WholeWalk(Walk):
+    """A walk that ignores its budget, and treats the items of a dict as a set. Each object contributes one hash.
+
+    Release 0.1.0 has computed the fingerprints of calls by this walk.
+    """
 
     def __init__(self, instead: Instead) -> None:
         super().__init__(0, instead)
@@ -373,7 +379,7 @@ class _WholeWalk(_Walk):
         return found
 
     @override
-    def _state(self, value: Any, kind: _TypeInfo, budget: int) -> list[Any]:
+    def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
         cls = type(value)
         if kind.base == "numpy.ndarray" and value.dtype.kind in "biufc":  # Far quicker than item by item.
             return [value.dtype.str, *value.shape, value.tobytes()]
@@ -383,7 +389,7 @@ class _WholeWalk(_Walk):
             return [value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__]
         if cls is CodeType:
             return [value.co_code, value.co_consts, value.co_names]
-        if _is_iterator(cls):
+        if is_iterator(cls):
             return list(value.__reduce__()[1:])
         state = super()._state(value, kind, budget)
         if not state and cls in cloudpickle.Pickler.dispatch_table:  # Needs cloudpickle, like ``dict.keys()``.

@@ -117,7 +117,7 @@ class Memories:
             return _reduce_lazy
         if "numpy.void" in names:
             return self._reduce_record
-        if "numpy.ndarray" not in names:
+        if "numpy.ndarray" not in names or "numpy.ma.core.MaskedConstant" in names:  # ``masked`` must stay itself.
             return None
         ndarray = self._numpy.ndarray
         has_own_reduce = any(

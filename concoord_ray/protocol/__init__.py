@@ -52,9 +52,10 @@ Snapshots:
   that group.
 - R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
   With ``storage=`` it always takes a few, because each replica's disk must restore the ensemble by itself.
-- R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A replica that
-  differs from a majority of all replicas restores a snapshot from that majority. If no majority agrees, the objects
-  that differ are quarantined.
+- R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A second after a call to
+  an object of a user's class, the leader proposes a slot at which they compare that object. A replica that differs from
+  a majority of all replicas restores a snapshot from that majority. If no majority agrees, or none has reported in
+  time, the objects that differ are quarantined. The log and the status tell of every difference.
 
 Waiting calls:
 

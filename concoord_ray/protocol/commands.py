@@ -141,6 +141,9 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edition: int = FIRST_EDITION
     #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
     entropy: bytes = b""
+    #: Whether the replicas compare their states after this slot (Rule R16). The leader decides it, so that even
+    #: replicas that have diverged report on the same slot.
+    compares: bool = False
 
 
 class _Outline(Batch, frozen=True):
@@ -389,6 +392,9 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str
     #: A hash of the call's arguments, which is the same for equal arguments in every process.
     fingerprint: bytes
+    #: The fingerprint that release 0.1.0 gave the same arguments, if that was another. It is never stored: it only
+    #: recognizes the retry of a call that was made before the update.
+    former: bytes | None = None
 
 
 @stored("Call", version=2)

@@ -31,6 +31,7 @@ class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
     object_id: int
     class_name: str
     digest: bytes
+    name: str | None = None
 
 
 class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
@@ -52,6 +53,13 @@ class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field=
 
     slot: int
     sources: tuple[Member, ...]
+
+
+class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type", order=True):
+    """Leader to replicas: the states differed at ``slot``. Keep ``text`` for the status, which so outlives a leader."""
+
+    slot: int
+    text: str
 
 
 class Expiry(msgspec.Struct, frozen=True):
@@ -104,6 +112,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     tracebacks: list[tuple[str, str]] = []
     #: The wall time that goes with ``time_ns``; 0 before the first stamp.
     wall_ns: int = 0
+    #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
+    compare_at_ns: int | None = None
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -23,6 +23,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
+from concoord_ray.protocol.results import Divergence
 
 _LATE_S = 10.0
 
@@ -175,6 +176,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     data_fault: str = ""
     #: Replicas with an archive: set by the leader, and by a replica that knows that the run is over; else None.
     archive: ArchiveReport | None = None
+    #: Replicas: the latest differences between the replicas. Reports to the registries leave this field empty.
+    divergences: tuple[Divergence, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

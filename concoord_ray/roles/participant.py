@@ -274,7 +274,9 @@ class Participant(LinksOwner):
         """Report to all registries now."""
         if self._host is None:
             return
-        report = encode(Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None)))
+        report = encode(
+            Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=()))
+        )
         for registry in self._registries.values():
             self.links.send(registry, report)
 

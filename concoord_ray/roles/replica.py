@@ -305,6 +305,7 @@ class ReplicaRole(ParticipantOwner):
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
+            divergences=tuple(service.state.divergences),
         )
 
     def _aim(self, view: View) -> None:

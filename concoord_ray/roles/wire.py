@@ -42,7 +42,7 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
-from concoord_ray.protocol.results import DigestReport, Reinstall
+from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.roles.directory import AskDirectory, Directory, Report
 
 
@@ -95,7 +95,7 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
-    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict,
+    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, Burst,
     Report, Directory, AskDirectory, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip

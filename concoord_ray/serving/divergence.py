@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray.paxos.messages import Member, View
 from concoord_ray.protocol.commands import Verdict
-from concoord_ray.protocol.results import DigestReport, Reinstall, ReplyDigest
+from concoord_ray.protocol.results import DigestReport, ReplyDigest
 
-logger = logging.getLogger(__name__)
 M = TypeVar("M", bound=Hashable)
 _T = TypeVar("_T")
 #: The most names listed in a message.
 _NAMED = 8
 #: The reports of this many slots are remembered, so that a slow replica's report can still be compared.
-_REMEMBERED = 8
+REMEMBERED = 8
+ADVICE = (
+    "Methods must do the same on every replica. They must not depend on files, the network, process ids, memory "
+    "addresses or the order of a set, and a @readonly method must change nothing."
+)
 
 
 def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...], str] | None:
@@ -38,31 +40,35 @@ def compare(reports: Mapping[M, DigestReport], total: int) -> tuple[tuple[M, ...
         return minority, f"{_listed(minority)} differs from a majority of the replicas {where}"
     if 2 * (size + total - len(reports)) > total:
         return None
-    return (), f"The replicas {_listed(reports)} disagree, and no majority of the {total} agrees, {where}"
+    return (), f"{_listed(reports)} disagree, and no majority of the {total} agrees, {where}"
 
 
 def _difference(largest: DigestReport, reports: Collection[DigestReport]) -> str:
     """Describe how ``reports`` differ, and which methods may be the cause. ``largest`` is the most common report."""
-    methods = sorted({_method(each) for each in _not_in_all(each.replies for each in reports)})
-    objects = sorted({(each.object_id, each.class_name) for each in _not_in_all(each.objects for each in reports)})
+    replies = _not_in_all(each.replies for each in reports)
+    states = {each.object_id for each in _not_in_all(each.objects for each in reports)}
+    classes = {each.object_id: each.class_name for each in replies}
+    names = {}
+    for each in (each for report in reports for each in report.objects):
+        classes[each.object_id], names[each.object_id] = each.class_name, f" {each.name!r}" if each.name else ""
+
+    def objects(ids: Iterable[int]) -> str:
+        return _listed(f"object {each} ({classes[each]}{names.get(each, '')})" for each in sorted(ids))
+
     since = f"in slots {largest.since} to {largest.slot - 1}"
     parts = []
-    if methods:
-        parts.append(f"replies of {_listed(methods)} {since}")
-    if objects:
-        parts.append("the state of " + _listed(f"object {number} ({name})" for number, name in objects))
+    if replies:
+        called = objects({each.object_id for each in replies} - {0})
+        parts.append(f"replies of {_listed(sorted(set(map(_method, replies))))} {since}{called and f', by {called}'}")
+    if states:
+        parts.append(f"the state of {objects(states)}")
     if len({each.rest for each in reports}) > 1:
         parts.append("sessions, tokens or time")
-    told = f"{'; '.join(parts)}. "
-    if objects and not methods:
-        classes = {name for _, name in objects}
-        called = _listed(sorted({_method(each) for each in largest.replies if each.class_name in classes}))
-        called = called or "a method of that class"
-        told += f"All replies agree, so one of the methods called {since} is to blame: {called}. "
-    return told + (
-        "Methods must do the same on every replica: keep all state in the object, sort what comes out of a set, and "
-        "pass what comes from files, the network or the machine as arguments."
-    )
+    told = f"{'; '.join(parts)}."
+    if states and not replies:
+        called = _listed(sorted({_method(each) for each in largest.replies if each.object_id in states}))
+        told += f" All replies agree, so one of the methods called {since} is to blame: {called}." if called else ""
+    return told
 
 
 def _not_in_all(groups: Iterable[tuple[_T, ...]]) -> set[_T]:
@@ -80,46 +86,85 @@ def _listed(names: Iterable[Any]) -> str:
     return ", ".join(texts[:_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
+class Finding(NamedTuple):
+    """A difference between the replicas' states at one slot, and its remedy."""
+
+    slot: int
+    text: str
+    #: The replicas that must restore a snapshot, and the majority that they take it from.
+    wrong: tuple[Member, ...] = ()
+    right: tuple[Member, ...] = ()
+    #: If no majority agrees, the verdict on the objects that differ.
+    verdict: Verdict | None = None
+
+
 class Comparison:
     """Collects the replicas' ``DigestReport`` messages on the leader, and compares them slot by slot."""
 
-    def __init__(self) -> None:
+    def __init__(self, patience_s: float) -> None:
+        """Replicas that disagree wait for ``patience_s`` for the reports that might make a majority."""
+        self._patience_s = patience_s
         self._by_slot: dict[int, dict[Member, DigestReport]] = {}
         self._told: set[tuple[int, Member]] = set()
         self._void_to = 0
+        #: The first slot whose reports differ and wait for more, and since when.
+        self._open: tuple[int, float] | None = None
 
     def begin_after(self, slot: int) -> None:
         """Ignore reports up to this slot, because a verdict has since dealt with the states that they describe."""
         self._void_to = max(self._void_to, slot)
+        if self._open is not None and self._open[0] <= slot:
+            self._open = None
 
-    def add(self, replica: Member, report: DigestReport, view: View) -> list[tuple[Member, Reinstall]] | Verdict:
-        """Add a replica's report, and return what to do about the differences.
+    def clear(self) -> None:
+        """Forget all reports, because another replica leads. If this one leads again, it gets those that still hold."""
+        self._by_slot, self._told, self._open = {}, set(), None
 
-        That is one ``Reinstall`` for each replica that differs from a majority and was not told yet. If no majority
-        agrees, it is a verdict.
-        """
-        if report.slot <= self._void_to:
-            return []
-        known = self._by_slot.setdefault(report.slot, {})
-        known[replica] = report
-        for slot in sorted(self._by_slot)[:-_REMEMBERED]:
-            del self._by_slot[slot]
-            self._told = {(of, member) for of, member in self._told if of != slot}
-        latest = {member.index: member for member in known if member.index in view.replicas}
-        found = compare({member: known[member] for member in latest.values()}, len(view.replicas))
+    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Finding | None:
+        """Add a replica's report. Return the difference that it shows, unless that is known or needs more reports."""
+        slot = report.slot
+        if slot <= self._void_to:
+            return None
+        self._by_slot.setdefault(slot, {})[replica] = report
+        reports = self._reports(slot, view)
+        found = compare(reports, len(view.replicas))
+        if found is None and len(set(reports.values())) > 1:
+            self._open = self._open or (slot, now_s)
+        elif self._open is not None and self._open[0] == slot:
+            self._open = None
+        for old in sorted(self._by_slot)[:-REMEMBERED]:
+            if self._open is None or old != self._open[0]:
+                del self._by_slot[old]
+                self._told = {(of, member) for of, member in self._told if of != old}
         if found is None:
-            return []
+            return None
         minority, text = found
         if not minority:
-            logger.critical("replicas have diverged: %s", text)
-            self.begin_after(report.slot)
-            return _verdict([known[member] for member in latest.values()])
-        sources = tuple(member for member in latest.values() if member not in minority)
-        wrong = [member for member in minority if (report.slot, member) not in self._told]
-        self._told.update((report.slot, member) for member in wrong)
-        if wrong:
-            logger.critical("replicas have diverged: %s", text)
-        return [(member, Reinstall(report.slot, sources)) for member in wrong]
+            return Finding(slot, text, verdict=_verdict(list(reports.values())))
+        wrong = tuple(member for member in minority if (slot, member) not in self._told)
+        self._told.update((slot, member) for member in wrong)
+        return Finding(slot, text, wrong, tuple(each for each in reports if each not in minority)) if wrong else None
+
+    def overdue(self, view: View, now_s: float) -> Finding | None:
+        """Return a verdict on a difference that no further report has settled in time.
+
+        The missing replica may be dead, or have restored a later snapshot, so its report may never come.
+        """
+        if self._open is None or now_s - self._open[1] < self._patience_s:
+            return None
+        slot, self._open = self._open[0], None
+        reports = self._reports(slot, view)
+        if len(set(reports.values())) < 2:
+            return None
+        where = f"at slot {slot}: {_difference(next(iter(reports.values())), set(reports.values()))}"
+        text = f"{_listed(reports)} disagree, and the others have not reported, {where}"
+        return Finding(slot, text, verdict=_verdict(list(reports.values())))
+
+    def _reports(self, slot: int, view: View) -> dict[Member, DigestReport]:
+        """Return the reports of a slot, from the latest incarnation of each replica of the view."""
+        known = self._by_slot[slot]
+        latest = {member.index: member for member in known if member.index in view.replicas}
+        return {member: known[member] for member in latest.values()}
 
 
 def _verdict(reports: Sequence[DigestReport]) -> Verdict:
@@ -131,5 +176,5 @@ def _verdict(reports: Sequence[DigestReport]) -> Verdict:
     objects = (states | {each.object_id for each in replies}) - {0}
     suspects = replies or {each for each in reports[0].replies if each.object_id in objects}
     methods = " or ".join(sorted(set(map(_method, suspects)))[:_NAMED]) or "a method"
-    cause = "is not deterministic: the replicas have diverged. Keep all state in the object, and sort sets"
+    cause = "is not deterministic: the replicas have diverged. The notes of concoord.status() say more"
     return Verdict(tuple(sorted(objects)), methods, cause)

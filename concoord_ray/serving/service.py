@@ -63,7 +63,7 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
-from concoord_ray.protocol.results import Applied, DigestReport, Reinstall, too_large
+from concoord_ray.protocol.results import Applied, DigestReport, Divergence, Reinstall, too_large
 from concoord_ray.serving.stalls import Stall
 from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
@@ -334,6 +334,7 @@ _HEARD_HEARTBEATS = 5
 #: Disconnected clients are removed from the routes in bulk, once there are at most this many routes per such client.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
+_ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict)
 
 
 #: A client or gateway, and a message for it.
@@ -388,6 +389,11 @@ class Service:
         self._next_deadline_ns: int | None = None
         #: The latest stamp that this leadership has proposed, and its slot.
         self._stamped_ns = self._stamped_slot = -1
+        #: When the replicas should compare their states, whether that time has come, and the last slot that this
+        #: leadership has proposed for it.
+        self._compare_at_ns: int | None = None
+        self._is_comparison_due = False
+        self._comparing_slot = -1
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
         self.applied_slot = 0
@@ -488,7 +494,7 @@ class Service:
             # A P2b or Pong never begins a leadership. So if this replica leads, it led before, and nothing has changed.
             if self.replica.leader.is_leading:
                 return
-        elif isinstance(message, (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict)):
+        elif isinstance(message, _ABOUT_STATE):
             self.state.receive(source, message, now_s)
         else:
             self.replica.receive(source, message, now_s)
@@ -537,7 +543,7 @@ class Service:
             self._time_ns, self._time_at_s = applied.time_ns, now_s
         if self.readings.early:
             self.readings.applied(applied.next_slot)
-        self._next_deadline_ns = applied.next_deadline_ns
+        self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
         self._backlog.applied(applied.next_slot)
         self._overfull, self._last_token = applied.crowded, applied.last_token
         if applied.raised:
@@ -592,6 +598,8 @@ class Service:
         self.state.tick(now_s)
         self.stall.tick(now_s)
         self._notice_leadership(now_s)
+        is_time = self._compare_at_ns is not None and self._compare_at_ns <= self._now_ns(now_s)
+        self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
         if self._standing[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
@@ -600,6 +608,9 @@ class Service:
         leader = self.replica.leader
         if not leader.is_leading or self.replica.is_ending:
             return
+        if self._is_comparison_due and self._may_stamp():
+            self._propose((), now_s, wall_ns, compares=True)
+            self._is_comparison_due, self._comparing_slot = False, self._stamped_slot
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
@@ -670,12 +681,17 @@ class Service:
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 
     def _propose(
-        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, verdicts: tuple[Verdict, ...] = ()
+        self,
+        entries: tuple[Entry, ...],
+        now_s: float,
+        wall_ns: int,
+        verdicts: tuple[Verdict, ...] = (),
+        compares: bool = False,
     ) -> None:
         self._stamped_ns = self._now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = self._last_token, applied - self._checked_slot, raised
-        rules = EDITION, self._entropy(ENTROPY_BYTES)
+        rules = EDITION, self._entropy(ENTROPY_BYTES), compares
         batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, *rules)
         self._checked_slot = applied
         self._raised.clear()
@@ -723,7 +739,7 @@ class Service:
             return
         was_leader, self._standing = self._standing[0], standing
         if serves and not was_leader:
-            self._stamped_ns = self._stamped_slot = -1
+            self._stamped_ns = self._stamped_slot = self._comparing_slot = -1
             self._checked_slot = self.applied_slot
             self._restart_leases(now_s)
             # The leases in a recovered state have length 0, so their sessions end before the first call.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Union
 
@@ -21,15 +22,17 @@ from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotCom
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Verdict
-from concoord_ray.protocol.results import DigestReport, Reinstall
+from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
-from concoord_ray.serving.divergence import Comparison
+from concoord_ray.serving.divergence import ADVICE, REMEMBERED, Comparison, Finding
 from concoord_ray.serving.verdicts import Verdicts
 
 logger = logging.getLogger(__name__)
 
 #: A replica that is out of step (see ``StateKeeping``) does not try to lead for this many election timeouts.
 _OUT_OF_STEP_ELECTIONS = 3
+#: Replicas that disagree wait for this many election timeouts for a report that would give one of them a majority.
+_REPORT_ELECTIONS = 2
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
@@ -61,7 +64,7 @@ _PAUSE_S_PER_BYTE = 2.0 / (1 << 20)
 #: One failed snapshot leads to this many verdicts at most. The next snapshot follows at once, and finds the rest.
 _MOST_VERDICTS = 256
 
-StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Verdict]
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict]
 
 
 class Snapshot(NamedTuple):
@@ -398,9 +401,16 @@ class StateKeeping:
         self._trial_is_due = self._is_asked_to_try = False
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
-        self._comparison = Comparison()
+        self._comparison = Comparison(_REPORT_ELECTIONS * config.election_timeout_s)
+        #: This replica's latest reports, and the leader that has got them.
+        self._reports: deque[DigestReport] = deque(maxlen=REMEMBERED)
+        self._reported_to: Member | None = None
+        #: The latest differences between the replicas, for the status.
+        self.divergences: deque[Divergence] = deque(maxlen=REMEMBERED)
         #: The replicas whose state is right, while this replica's is wrong; else empty.
         self._right: tuple[Member, ...] = ()
+        #: The slot at which this replica's state was last found wrong.
+        self._wrong_at = 0
 
     @property
     def is_wrong(self) -> bool:
@@ -441,8 +451,18 @@ class StateKeeping:
 
     def reached(self, report: DigestReport, now_s: float) -> None:
         """Send the executor's digests to the leader, which compares them."""
-        if not self._in_step_from:
+        if not self.is_wrong:
+            self._reports.append(report)
             self.tell_leader(report, now_s)
+
+    def _report_again(self, now_s: float) -> None:
+        """Send the latest digests to a new leader, since the last one may have died before it compared them."""
+        replica = self._replica
+        leader = replica.me if replica.is_leader else replica.election.leader
+        if leader != self._reported_to:
+            self._reported_to = leader
+            for report in list(self._reports):
+                self.tell_leader(report, now_s)
 
     def tell_leader(self, message: DigestReport | Verdict, now_s: float) -> None:
         """Send digests or a fault to the leader, if there is one."""
@@ -455,6 +475,7 @@ class StateKeeping:
     def obeyed(self, verdicts: Sequence[Verdict], next_slot: int, *, is_late: bool, now_s: float) -> None:
         """Handle verdicts that were executed. ``is_late``: this replica had executed calls that one of them skips."""
         self._comparison.begin_after(next_slot)
+        self._reports.clear()
         self.trials.retry()
         if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
             self._in_step_from, self._out_of_step_at_s = next_slot, now_s
@@ -472,7 +493,10 @@ class StateKeeping:
             if snapshot is not None:
                 self.go_on_from(snapshot.data, now_s)
         elif isinstance(message, DigestReport):
-            self._compare(source, message, now_s)
+            if self._replica.is_leader:
+                self._settle(self._comparison.add(source, message, self._replica.view, now_s), now_s)
+        elif isinstance(message, Divergence):
+            self.divergences.append(message)
         elif isinstance(message, Verdict) and source == self._replica.me:
             self.verdicts.report(message)
         elif isinstance(message, Verdict):  # A follower's snapshot has failed, maybe only on its node. Try one here.
@@ -500,6 +524,11 @@ class StateKeeping:
         self._source.tick(now_s)
         self._trial_is_due = self.trials.is_due(replica, now_s)
         self.verdicts.tick(now_s)
+        self._report_again(now_s)
+        if replica.is_leader:
+            self._settle(self._comparison.overdue(replica.view, now_s), now_s)
+        else:
+            self._comparison.clear()
         if replica.is_leader and self.verdicts.is_survived():
             replica.abdicate(now_s)
         if self._in_step_from and not self._right:
@@ -544,33 +573,44 @@ class StateKeeping:
     def _above(self) -> int:
         """Return the slot that a snapshot must be beyond to be useful to this replica.
 
-        If this replica's state is wrong, the snapshot may be older than that state.
+        If this replica's state is wrong, the snapshot may be older than that state. But it must cover the slots that
+        went wrong, which would else go wrong here again.
         """
         if self.is_wrong:
-            return self._in_step_from - 1
+            return max(self._in_step_from, self._wrong_at) - 1
         stopped = self._stopped_slot()
         return self._replica.learner.next_slot if stopped is None else stopped
 
-    def _compare(self, replica: Member, report: DigestReport, now_s: float) -> None:
-        if not self._replica.is_leader:
+    def _settle(self, found: Finding | None, now_s: float) -> None:
+        """Act on a difference between the replicas, and tell of it in the log and in the status."""
+        if found is None:
             return
-        found = self._comparison.add(replica, report, self._replica.view)
-        if isinstance(found, Verdict):
-            self._comparison.begin_after(self._replica.leader.next_slot)
-            self.verdicts.report(replace(found, source=self._replica.me))
-            return
-        for to, order in found:
-            if to == self._replica.me:
-                self._obey(order, now_s)
-            else:
-                self._send_all([(to, order)])
+        replica, text = self._replica, found.text
+        if found.verdict is not None:
+            text += " The objects that differ are quarantined, with the leader's state."
+        elif replica.me in found.wrong:
+            text += " The majority's state replaces the leader's: results that callers have got may no longer hold."
+        else:
+            text += " The majority's state replaces the other, from which calls were answered if that replica has led."
+        divergence = Divergence(found.slot, f"The replicas have diverged. {text} {ADVICE}")
+        logger.critical("%s", divergence.text)
+        self.divergences.append(divergence)
+        self._send_all([(peer, divergence) for peer in replica.peers])
+        if found.verdict is not None:
+            self._comparison.begin_after(replica.leader.next_slot)
+            self.verdicts.report(replace(found.verdict, source=replica.me))
+        order = Reinstall(found.slot, found.right)
+        self._send_all([(member, order) for member in found.wrong if member != replica.me])
+        if replica.me in found.wrong:
+            self._obey(order, now_s)
 
     def _obey(self, order: Reinstall, now_s: float) -> None:
-        self._right, self.discard_saved = order.sources, True
+        self._right, self._wrong_at, self.discard_saved = order.sources, order.slot, True
         self._stand_aside(now_s)
 
     def _stand_aside(self, now_s: float) -> None:
         self._source.drop()
+        self._reports.clear()
         self._replica.election.is_barred = True
         if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
             self._replica.abdicate(now_s)

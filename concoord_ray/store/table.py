@@ -192,6 +192,11 @@ class ObjectTable:
         records = in_turn(list(self._objects.values()), seed, limit or len(self._objects))
         return [(record.info, record.instance) for record in records if _is_usable(record)]
 
+    def usable(self, object_id: int) -> Record | None:
+        """Return the record of an object if it exists, is loaded, and is neither frozen nor suspended."""
+        record = self._objects.get(object_id)
+        return record if record is not None and _is_usable(record) else None
+
     def class_name(self, object_id: int) -> str:
         """Return the name of an object's class, empty if there is no such object."""
         record = self._objects.get(object_id)

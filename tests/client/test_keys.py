@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import cmath
 import datetime as dt
+import functools
+import math
 import subprocess
 import sys
 from collections import OrderedDict
 from dataclasses import dataclass
-from types import MappingProxyType
+from types import FunctionType, MappingProxyType
 from typing import Any
 
 import cloudpickle
+import msgspec
 import numpy as np
+import pandas as pd
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.client.keys import call_key
+from concoord_ray.objects import Map
 from concoord_ray.pickling import digest
-from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.commands import CallKey, ObjectInfo
+from tests.machine.log import Log, calling
 
 MAP = ObjectInfo(1, None, "Map", {})
 
@@ -65,12 +72,21 @@ def nested(depth: int, innermost: Any, width: int = 1) -> Any:
     return innermost
 
 
+def categories(last: str) -> pd.DataFrame:
+    return pd.DataFrame({"kind": pd.Categorical(["a", last]), "count": 1, "price": 2})
+
+
+def using_global(amount: int) -> Any:
+    return FunctionType((lambda value: value + SHARED).__code__, {"SHARED": amount, "__name__": "__main__"})
+
+
 SHARED = ["x"]
 EQUAL = {
     "order of a dict": ({"a": 1, "b": {"c": 2, "d": 3}}, {"b": {"d": 3, "c": 2}, "a": 1}),
     "order of a set": ({0, 8, Item("a")}, {Item("a"), 8, 0}),
     "shared or copied": ([SHARED, SHARED], [["x"], ["x"]]),
     "layout of an array": (np.arange(6).reshape(2, 3), np.asfortranarray(np.arange(6).reshape(2, 3))),
+    "copy of a table": (categories("b"), categories("b").copy()),
     "cycle": (cycle(), cycle()),
     "function": (adding(1), adding(1)),
     "function in a worker": (adding(1), cloudpickle.loads(cloudpickle.dumps(adding(1)))),
@@ -92,6 +108,13 @@ DIFFERENT = {
     "proxy of a dict": (MappingProxyType({"a": 1}), MappingProxyType({"a": 2})),
     "iterator": (iter([1]), iter([2])),
     "mask of an array": (np.ma.array([1, 2], mask=[False, True]), np.ma.array([1, 2], mask=[True, False])),
+    "label of a category": (categories("b"), categories("c")),
+    "global of a lambda": (using_global(1), using_global(2)),
+    "parameters of a lambda": (lambda a, b: a, lambda b, a: b),
+    "closure of a wrapper": (functools.wraps(cycle)(adding(1)), functools.wraps(cycle)(adding(2))),
+    "kind of iterator": (map(bool, [1]), filter(bool, [1])),
+    "module of a function": (math.sqrt, cmath.sqrt),
+    "module of a class": tuple(type("Order", (), {"__module__": module})() for module in ("shop", "billing")),
     "date": (dt.date(2020, 1, 1), dt.date(2020, 1, 2)),
 }
 
@@ -118,6 +141,39 @@ def test_arguments_that_cannot_be_compared_whole_are_refused(monkeypatch: pytest
     for value, why in ((nested(120, 1), "nested"), (graph, "cycles")):
         with pytest.raises(concoord.IdempotencyError, match=why):
             fingerprint(value)
+
+
+class Closed:
+    def __reduce__(self) -> Any:
+        raise ValueError("it is closed")
+
+
+def test_an_argument_that_cannot_be_read_is_refused_and_not_skipped() -> None:
+    with pytest.raises(concoord.IdempotencyError, match=r"Closed has raised ValueError: it is closed"):
+        fingerprint([Closed()])
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        (["tea", {"size": 1}], "c12370d6db1d3e3b147bbf0b523b4bd422b1"),
+        (Item("tea"), "c123dc75ab6ac542a7487aa62a15aaff0e77"),
+        (np.arange(3.0), "c123eb9e207590b6320811fcf09ed854d1f9"),
+    ],
+)
+def test_a_key_that_the_first_release_has_stored_still_knows_its_call(value: Any, stored: str) -> None:
+    client = Log().open()
+    orders = client.create(Map)
+
+    def put(argument: Any, key: CallKey | None = None) -> bytes:
+        key = key or call_key("a key", MAP, "set", ("k", argument), {})
+        return client.ask(msgspec.structs.replace(calling(orders, "set", "k", 1), key=key)).payload
+
+    answer = put(value, CallKey("a key", bytes.fromhex(stored)))
+    client.call(orders, "set", "k", 2)
+    assert put(value) == answer
+    assert b"other arguments" in put([value])
+    assert client.call(orders, "get", "k") == 2
 
 
 def test_another_process_computes_the_same_fingerprint() -> None:

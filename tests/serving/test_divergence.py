@@ -15,16 +15,19 @@ from msgspec import msgpack
 
 from concoord_ray.config import Config
 from concoord_ray.machine.reply_digests import ReplyDigests, reply_digest
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Outcome, encode_plain
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Outcome, encode_plain
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest, Reinstall, ReplyDigest
-from concoord_ray.serving.divergence import Comparison, compare
+from concoord_ray.runtime.timer import call_later
+from concoord_ray.serving.divergence import Comparison, Finding, compare
 from concoord_ray.serving.transfer import Snapshot, StateKeeping
 from concoord_ray.store.table import raised, refuse, value
-from tests.machine.log import calling
+from tests.machine.log import Log, calling
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 
@@ -60,12 +63,12 @@ def test_the_report_names_methods_with_different_replies() -> None:
     minority, text = found({"a": RIGHT, "b": checkpoint(pay=2, ledger=b"b"), "c": RIGHT})
     assert minority == ("b",)
     assert text.startswith(
-        "b differs from a majority of the replicas at slot 2000: replies of Ledger.pay in slots 1000 to 1999; "
-        "the state of object 7 (Ledger). Methods must do the same"
+        "b differs from a majority of the replicas at slot 2000: replies of Ledger.pay in slots 1000 to 1999, by "
+        "object 7 (Ledger); the state of object 7 (Ledger)."
     )
 
 
-def test_the_report_names_all_called_methods_of_the_class_if_only_state_differs() -> None:
+def test_the_report_names_all_called_methods_of_the_object_if_only_state_differs() -> None:
     minority, text = found({"a": checkpoint(ledger=b"b"), "b": RIGHT, "c": RIGHT})
     assert minority == ("a",)
     assert "object 7 (Ledger)" in text
@@ -75,7 +78,7 @@ def test_the_report_names_all_called_methods_of_the_class_if_only_state_differs(
 
 def test_the_report_names_no_method_if_none_was_called() -> None:
     one, other = (DigestReport(20, 10, (ObjectDigest(1, "Ledger", name),), (), b"") for name in (b"a", b"b"))
-    assert "is to blame: a method of that class." in found({"a": one, "b": other, "c": one})[1]
+    assert found({"a": one, "b": other, "c": one})[1].endswith("the state of object 1 (Ledger).")
 
 
 def test_the_report_names_objects_that_a_replica_lacks() -> None:
@@ -86,7 +89,7 @@ def test_the_report_names_objects_that_a_replica_lacks() -> None:
 
 
 def test_the_report_names_diverged_sessions_tokens_or_time() -> None:
-    assert "at slot 2000: sessions, tokens or time. " in found({"a": RIGHT, "b": checkpoint(rest=b"x"), "c": RIGHT})[1]
+    assert "at slot 2000: sessions, tokens or time." in found({"a": RIGHT, "b": checkpoint(rest=b"x"), "c": RIGHT})[1]
 
 
 @pytest.mark.parametrize(
@@ -285,6 +288,13 @@ class Careless:
         """Change the state on one replica, and return nothing."""
         self.total += self.number == replica
 
+    def scatter(self) -> None:
+        """Give each replica another state."""
+        self.total += self.number
+
+    def drift_later(self, replica: int) -> None:
+        call_later(5.0, self.drift, replica)
+
 
 def started(config: Config = CONFIG) -> tuple[Cluster, Client, int]:
     cluster = Cluster(config)
@@ -350,6 +360,112 @@ def test_equal_replicas_log_no_divergence(caplog: pytest.LogCaptureFixture) -> N
     assert not caplog.records
 
 
+# Quiet ensembles with the default settings.
+
+
+def notes(cluster: Cluster) -> list[str]:
+    """Return the texts for the status, which every replica must have."""
+    (told,) = {tuple(node.service.state.divergences) for node in cluster.nodes.values()}
+    return [each.text for each in told]
+
+
+def at_rest() -> tuple[Cluster, Client, int]:
+    cluster, client, careless = started(Config())
+    cluster.run(2.0)
+    return cluster, client, careless
+
+
+def test_the_replacement_of_a_leaders_state_is_told_within_two_seconds(caplog: pytest.LogCaptureFixture) -> None:
+    cluster, client, careless = at_rest()
+    client.call(careless, "drift", cluster.leader.me.index)
+    cluster.run(2.0)
+    (note,) = notes(cluster)
+    assert f"object {careless} (Careless)" in note
+    assert "is to blame: Careless.drift." in note
+    assert "replaces the leader's" in note
+    assert [each.getMessage() for each in caplog.records if each.levelno == logging.CRITICAL] == [note]
+    cluster.run(5.0)
+    assert client.call(careless, "add") == 1
+    assert notes(cluster) == [note]
+
+
+def test_a_timer_that_differs_is_named() -> None:
+    cluster, client, careless = at_rest()
+    client.call(careless, "drift_later", 0)
+    cluster.run(7.0)
+    assert "is to blame: Careless.drift." in notes(cluster)[0]
+
+
+def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
+    cluster, client, careless = at_rest()
+    counter = client.create(Counter)
+    for object_id, method, comparisons in ((careless, "add", 1), (counter, "increment", 0)):
+        for _ in range(5):
+            client.call(object_id, method)
+        with patch.object(Comparison, "add", return_value=None) as compared:
+            cluster.run(2.0)
+            assert compared.call_count == 3 * comparisons
+            cluster.run(10.0)
+            assert compared.call_count == 3 * comparisons, "nothing is compared at rest"
+
+
+@pytest.mark.parametrize("has_proposed", [False, True])
+def test_two_replicas_that_differ_after_the_leaders_death_do_not_wait_for_it(has_proposed: bool) -> None:
+    cluster, client, careless = at_rest()
+    client.call(careless, "scatter")
+    with patch.object(Comparison, "add", return_value=None):  # The leader dies before it has looked at the reports.
+        cluster.run(1.5 * has_proposed)
+    cluster.kill(cluster.leader.me.index)
+    cluster.run(6.0)
+    (note,) = notes(cluster)
+    assert "Careless.scatter" in note
+    (verdict,) = cluster.leader.service.state.verdicts.take_due(cluster.now_s)
+    assert (verdict.objects, verdict.method) == ((careless,), "Careless.scatter")
+
+
+def test_a_difference_waits_for_a_slow_replica_however_many_comparisons_follow() -> None:
+    comparison, view = Comparison(3.0), follower(0).view
+    assert comparison.add(replica(0), RIGHT, view, 0.0) is None
+    assert comparison.add(replica(1), checkpoint(pay=2), view, 0.0) is None
+    for slot in range(2001, 2050):
+        assert comparison.add(replica(0), msgspec.structs.replace(RIGHT, slot=slot), view, 1.0) is None
+    assert comparison.overdue(view, 2.9) is None
+    finding = comparison.add(replica(2), RIGHT, view, 2.9)
+    assert finding is not None
+    assert (finding.wrong, finding.verdict) == ((replica(1),), None)
+    assert comparison.overdue(view, 9.0) is None
+
+
+def test_every_called_object_is_compared_also_by_a_replica_that_was_restored_meanwhile() -> None:
+    log = Log()
+    client = log.open()
+    made = [client.create(Careless) for _ in range(100)]
+    first, restored = log.machines[0], StateMachine("here")
+    restored.restore(first.snapshot())
+    reports = []
+    for machine in (first, restored):
+        assert machine.take_applied().compare_at_ns is not None
+        machine.apply_batch(machine.next_slot, Batch(0, 0, (), edition=EDITION, compares=True))
+        applied = machine.take_applied()
+        assert applied.compare_at_ns is None
+        reports += applied.digests
+    assert reports[0] == reports[1]
+    assert [each.object_id for each in reports[0].objects] == made
+
+
+def test_replies_that_an_earlier_release_has_digested_are_not_compared() -> None:
+    machines = [StateMachine("here", Config(digest_interval_slots=2)) for _ in range(2)]
+    for machine in machines:
+        for slot in range(2):
+            machine.apply_batch(slot, Batch(0, 0, (), edition=FIRST_EDITION))
+        assert machine.take_applied().digests == []
+    machines[0].state.reply_digests.add("A", "f", b"from an old snapshot", 1)
+    machines[0].state.digest_slot = 1
+    for machine in machines:
+        machine.apply_batch(2, Batch(0, 0, (), edition=EDITION, compares=True))
+    assert machines[0].take_applied().digests == machines[1].take_applied().digests != []
+
+
 def mark_leader_diverged(cluster: Cluster) -> int:
     """Mark the leader's state as wrong, and cut its links to the other replicas, so that no snapshot reaches it."""
     wrong = cluster.leader
@@ -408,6 +524,14 @@ def test_a_diverged_replica_sends_no_snapshot() -> None:
     assert isinstance(again, SnapshotComing), "it is made anew, of a state that is right"
 
 
+def test_a_diverged_replica_asks_for_a_snapshot_that_has_the_slots_which_went_wrong() -> None:
+    one = follower(0)
+    state = StateKeeping(one, CONFIG)
+    state.receive(replica(1), Reinstall(40, (replica(1),)), 0.2)
+    state.tick(0.3)
+    assert [message.above for _, message in sent(one.outputs) if isinstance(message, SnapshotPull)] == [39]
+
+
 def test_a_diverged_candidate_gives_up_its_election() -> None:
     one = follower(0)
     one._scout(0.0)
@@ -425,7 +549,7 @@ def test_a_diverged_leader_sends_no_results() -> None:
     session = entry_of(client, 0).session
     read, called = (Reply(session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
     last = DigestReport(service.applied_slot, 0, (), (), b"")
-    with patch.object(Comparison, "add", lambda *_: [(service.replica.me, Reinstall(0, others))]):
+    with patch.object(Comparison, "add", lambda *_: Finding(0, "", (service.replica.me,), others)):
         service.executed(Applied(service.applied_slot, digests=[last], replies=[called]), cluster.now_s)
     service.answer(read)
     assert not any(isinstance(message, Reply) for _, message in service.to_clients)

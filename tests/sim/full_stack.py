@@ -52,6 +52,7 @@ class FullStack(Cluster[Life]):
         self.network = self._tcp
         self.record = Record()
         self.watch.is_flaky = scenario.kind is Kind.FLAKY
+        self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
         self._client_hosts = [self.world.host(f"client{index}") for index in range(scenario.clients)]

@@ -39,6 +39,7 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.protocol.commands import Outcome, Verdict, decode_refusal
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.results import DigestReport
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.threadingobject import (
@@ -454,6 +455,50 @@ class GrantsOnlyToWaiters:
             raise Broken(self, f"{by} granted something to call {key}, which had been answered")
 
 
+class ComparedInTime:
+    """After a call to an object of a user's class, the replicas compare that object (Rule R16).
+
+    Without faults the leader has every replica's digest within ``LIMIT_S``. With faults, a digest is taken in the end.
+    """
+
+    LIMIT_S = 2.0
+
+    def __init__(self) -> None:
+        #: In a run without faults, the number of replicas. Otherwise 0.
+        self.replicas = 0
+        #: When each (object, slot) was first executed, and those that still wait for their comparison.
+        self._called_at_s: dict[tuple[int, int], float] = {}
+        self.waiting: set[tuple[int, int]] = set()
+        self._reporters: dict[int, set[Member]] = {}
+
+    def called(self, object_id: int, slot: int, now_s: float) -> None:
+        if (object_id, slot) not in self._called_at_s:
+            self._called_at_s[object_id, slot] = now_s
+            self.waiting.add((object_id, slot))
+
+    def digested(self, report: DigestReport) -> None:
+        """Record that an executor has made a report."""
+        if not self.replicas:
+            self._covered(report)
+
+    def received(self, by: Member, report: DigestReport, now_s: float) -> None:
+        """Record that the leader has a replica's report."""
+        self.check(now_s)
+        reporters = self._reporters.setdefault(report.slot, set())
+        reporters.add(by)
+        if len(reporters) == self.replicas:
+            self._covered(report)
+
+    def _covered(self, report: DigestReport) -> None:
+        objects = {each.object_id for each in report.objects}
+        self.waiting = {call for call in self.waiting if call[0] not in objects or call[1] >= report.slot}
+
+    def check(self, now_s: float, *, is_over: bool = False) -> None:
+        for call in sorted(self.waiting) if self.replicas or is_over else ():
+            if is_over or now_s - self._called_at_s[call] > self.LIMIT_S:
+                raise Broken(self, f"object {call[0]} was called in slot {call[1]}, and is not compared in time")
+
+
 class Watch:
     """All checkers of one run. The roles report their steps here."""
 
@@ -471,6 +516,7 @@ class Watch:
         self.disks = HistoryIsOnDisk(self.epochs)
         self.once = ExactlyOnce()
         self.grants = GrantsOnlyToWaiters()
+        self.compared = ComparedInTime()
         self.counts: Counter[str] = Counter()
         self.verdicts: dict[Verdict, None] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its verdict.

@@ -34,7 +34,8 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import CloseSession, Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.results import DigestReport
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -45,12 +46,13 @@ from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.serving.divergence import Comparison
+from concoord_ray.serving.divergence import Comparison, Finding
 from concoord_ray.store.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken, NoLostWakeups, OnlySilentReplicasAreRemoved
 from tests.sim.process import Process
+from tests.sim.register import Clock, Register
 from tests.sim.storage_faults import read_image, write_image
 from tests.support.payloads import joined
 
@@ -285,11 +287,16 @@ class CheckpointsAgree:
 class WatchedComparison(Comparison):
     """Fails the run if a comparison of states finds a difference."""
 
-    def add(self, *arguments: Any, **more: Any) -> Any:
-        found = super().add(*arguments, **more)
-        if found and not Process.current.watch.is_flaky:
+    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Finding | None:
+        process = Process.current
+        process.watch.compared.received(replica, report, process.host.scheduler.now_s)
+        found = super().add(replica, report, view, now_s)
+        if (found or self._open) and not process.watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{Process.current.member} found that the states differ")
         return found
+
+
+_USERS_CLASSES = (Register.__name__, Clock.__name__)
 
 
 class WatchedMachine(StateMachine):
@@ -318,6 +325,8 @@ class WatchedMachine(StateMachine):
         for session in self.calls.applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
         self._watch.verdicts.update(dict.fromkeys(batch.verdicts))
+        for report in self.calls.applied.digests:
+            self._watch.compared.digested(report)
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
 
@@ -333,6 +342,8 @@ class WatchedMachine(StateMachine):
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
             if type(command) is CloseSession:
                 self._watch.once.closings.add((session.id, entry.seq))
+            if type(command) is Call and self.objects.class_name(command.object_id) in _USERS_CLASSES:
+                self._watch.compared.called(command.object_id, self.next_slot, self._scheduler.now_s)
             self._watch.counts["commands"] += self._me.index == 0
         super()._execute(session, entry, command)
 

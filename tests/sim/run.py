@@ -128,6 +128,15 @@ def _check_protocol(cluster: ProtocolOnly) -> None:
     raise Broken(Liveness(), f"not every replica has learned every decided slot: {cluster.progress()}")
 
 
+def _check_compared(cluster: FullStack) -> None:
+    """Check that the last calls are compared too, although the ensemble is quiet now."""
+    invariant = cluster.watch.compared
+    for _ in range(round(invariant.LIMIT_S / _SLICE_S)):
+        if invariant.waiting:
+            cluster.world.run(_SLICE_S)
+    invariant.check(cluster.scheduler.now_s, is_over=True)
+
+
 def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> None:
     cluster.is_winding_down = True
     _await_leader(cluster)
@@ -153,6 +162,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     outcome.counts["expired"] = len(ended_ns)
     if scenario.is_calm:
         NoFailureWithoutFaults().check(record, cluster.watch.counts["elections"])
+    _check_compared(cluster)
     if scenario.is_synced:
         _await_disks(cluster, scenario)
 

@@ -180,10 +180,13 @@ def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
     calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.KEYS, Kind.STALLS)
     spares = 0 if calm else rng.choice((0, 0, 1))
+    config = _whole(_config(rng, is_synced), rng)
+    if calm or seed % 8 == 7:  # Only the time since a call then leads to a comparison.
+        config = msgspec.structs.replace(config, digest_interval_slots=1_000_000)
     return Scenario(
         seed=seed,
         kind=kind,
-        config=_whole(_config(rng, is_synced), rng),
+        config=config,
         network=NetworkProfile() if calm else _tcp(rng),
         store=StoreProfile() if calm else _store(rng),
         faults=FaultProfile(

@@ -538,6 +538,23 @@ def _stop_at_timer(*_: Any) -> None:
     raise CannotExecute(MARKER.position().fault("raised"))
 
 
+COMPARISONS = (
+    Mutant(
+        "replicas compare an object only after many slots",
+        Kind.FULL,
+        lambda: patch("concoord_ray.machine.state_machine.compare_soon", lambda *_: None),
+        frozenset({"ComparedInTime"}),
+        8,
+    ),
+    Mutant(
+        "replicas compare an object too long after a call",
+        Kind.FULL,
+        lambda: patch("concoord_ray.machine.checkpoints._DELAY_NS", 2_100_000_000),
+        frozenset({"ComparedInTime"}),
+        20,
+    ),
+)
+
 QUARANTINES = (
     Mutant(
         "a crash quarantines the whole group",

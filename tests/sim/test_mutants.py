@@ -13,7 +13,7 @@ import pytest
 from tests.sim.archive_mutants import ARCHIVE
 from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
 from tests.sim.run import Outcome, run
-from tests.sim.state_machine_mutants import GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
+from tests.sim.state_machine_mutants import COMPARISONS, GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
 from tests.sim.storage_mutants import STORAGE
 
 JOBS = 2
@@ -24,6 +24,7 @@ MUTANTS = (
     *LOCKS,
     *GRANTS,
     *QUARANTINES,
+    *COMPARISONS,
     *VIEWS,
     *DISKS,
     *STORAGE,

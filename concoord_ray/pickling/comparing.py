@@ -1,0 +1,308 @@
+"""Tell whether values in different processes are equal: the states of replicas, and the arguments of keyed calls.
+
+Both kinds of digest read an object by one rule, ``_Reader.contents``. An object consists of all that its pickle would
+carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its items
+and labels, however they are stored (``libraries``).
+
+They differ in which mistake is the worse one:
+
+- A ``Sampler`` must never find equal states different, since an object would be quarantined. So it leaves out whatever
+  it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget.
+- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves nothing out,
+  and raises if there is something that it cannot read.
+"""
+
+from __future__ import annotations
+
+import copy
+import copyreg
+import dis
+import enum
+import hashlib
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+from typing_extensions import override
+
+from concoord_ray.pickling.cloudpickle_private import slot_names
+from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
+from concoord_ray.pickling.libraries import READERS, Items
+from concoord_ray.pickling.versions import goes_by_value
+from concoord_ray.runtime.introspection import identity, summary_of, type_name
+from concoord_ray.runtime.limits import is_out_of_memory
+
+#: What it costs to read any items of an array, however few, in units of the budget.
+_CUT_COST = 16
+#: The look at the ends of a large state covers this many of the last items of each container.
+_LAST_ITEMS = 32
+_PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+
+
+class Unreadable(ValueError):
+    """A part of a value cannot be read for a fingerprint."""
+
+
+class _Reader(Walk):
+    """A walk that reads objects by the rule of this module."""
+
+    #: The function of ``libraries`` for each class that was met, by the identity of the class.
+    _readers: dict[int, Callable[[Any], list[Any]] | None]
+
+    def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
+        """Return the values that an object consists of, except for a container's items. Raises as pickle would."""
+        cls = type(value)
+        if issubclass(cls, type):
+            return [type_name(value)]
+        if issubclass(cls, FunctionType):
+            return [value.__module__, value.__qualname__]
+        if issubclass(cls, ModuleType):
+            return [value.__name__]
+        if issubclass(cls, enum.Enum):
+            return [value._name_ or value._value_]
+        if identity(cls) not in self._readers:
+            self._readers[identity(cls)] = _reader_of(cls)
+        if (read := self._readers[identity(cls)]) is not None:
+            return read(value)
+        if kind.base in COLLECTIONS:
+            return [_setting(value), *self._attributes(value, _state_of_container(value), kind)]
+        reduced = self._reduced(value, kind)
+        if isinstance(reduced, str):  # The name of a global.
+            return [getattr(value, "__module__", None), reduced]
+        function, args, state, *entries = (*reduced, None, None, None)[:5]
+        made = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
+        items = [] if entries == [None, None] else [[list(each or ()) for each in entries]]
+        return [2 * len(made) + len(items), *made, *items, *self._attributes(value, state, kind)]
+
+    def _reduced(self, value: Any, kind: TypeInfo) -> Any:
+        return kind.reduce(value)
+
+    def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
+        """Return the names in an object's pickled state, sorted and as one text, and then their values.
+
+        A state that is not a dict of attributes is returned as a single value.
+        """
+        if type(state) is tuple and len(state) == 2 and type(state[1]) is dict:  # Attributes and slots.
+            return [*self._attributes(value, state[0], kind), *self._attributes(value, state[1], kind)]
+        if state is not None and (type(state) is not dict or any(type(name) is not str for name in state)):
+            return [None, state]
+        state = state or {}
+        if type(state.get("__dict__")) is dict:  # As pydantic has it.
+            others = {name: each for name, each in state.items() if name != "__dict__"}
+            return self._attributes(value, (state["__dict__"], others), kind)
+        caches = {name for name in kind.cached if name in state and self._is_cache(value, name, state[name])}
+        names = sorted(state.keys() - caches)
+        return [repr(names), *map(state.__getitem__, names)] if names else [""]
+
+    def _is_cache(self, value: Any, name: str, stored: Any) -> bool:
+        """Return whether to leave out the stored value of a cached property."""
+        return True
+
+
+def _reader_of(cls: type) -> Callable[[Any], list[Any]] | None:
+    """Return the function of ``libraries`` for a class. None if it has none, or a user's subclass pickles itself."""
+    pickled_by = set()
+    for base in cls.__mro__:
+        package, _, name = type_name(base).partition(".")
+        read = READERS.get(f"{package}.{name.rpartition('.')[2]}" if name else f"builtins.{package}")
+        if read is not None:
+            return read if pickled_by <= {package} else None
+        if not _PICKLING.isdisjoint(vars(base)):
+            pickled_by.add(package)
+    return None
+
+
+def _setting(container: Any) -> Any:
+    """Return what a container was given besides its items."""
+    if issubclass(type(container), deque):
+        return container.maxlen
+    return container.default_factory if issubclass(type(container), defaultdict) else None
+
+
+def _state_of_container(value: Any) -> Any:
+    """Return the attributes of a container, as ``__getstate__`` does, which ``object`` lacks in Python 3.10."""
+    if hasattr(type(value), "__getstate__"):
+        return value.__getstate__()
+    slots = {name: getattr(value, name) for name in slot_names(type(value)) if hasattr(value, name)}
+    return getattr(value, "__dict__", None), slots
+
+
+def _hash(tokens: list[bytes]) -> bytes:
+    return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
+
+
+class Sampler(_Reader):
+    """Computes the digests that replicas compare. ``digest.digest`` explains the budget, the seed and what counts."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, lambda _: None)
+        self._readers = {}
+        self._looks_at_ends = False
+
+    def digest(self, value: Any, budget: int) -> bytes:
+        """Return the hash of a value, or of a sample of it. Raises MemoryError if this process has no memory left."""
+        self._walk(value, budget)
+        return _hash(self.tokens)
+
+    def digest_of_state(self, instance: Any, budget: int) -> bytes:
+        """Return ``digest``, but spend the budget a second time on a large object: on the ends of all its containers.
+
+        That is where a call usually adds something, and a random sample of a large container would miss it.
+        """
+        if 2 * self._walk(instance, budget) < budget:
+            return _hash(self.tokens)
+        sample, self._looks_at_ends = self.tokens, True
+        self._walk(instance, budget)
+        self._looks_at_ends = False
+        return _hash(sample + self.tokens)
+
+    def _walk(self, value: Any, budget: int) -> int:
+        self.tokens, self._open = [], {}
+        try:
+            return self.add(value, max(1, budget))
+        except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
+            if is_out_of_memory(error):
+                raise
+            self.tokens = [type_name(type(error)).encode()]
+            return 0
+
+    @override
+    def add(self, value: Any, budget: int) -> int:
+        if type(value) is not Items:
+            return super().add(value, budget)
+        size, cut, per_unit = value
+        self.tokens.append(b"%d:" % size)
+        count = min(size, math.ceil(budget * per_unit))
+        # A window that would reach over an end is moved there, so that the first and last items are seen as often.
+        start = size if self._looks_at_ends else spread(self._seed, len(self.tokens), size + count) - count
+        start = max(0, min(start, size - count))
+        used = self.add(_or_nothing(cut, start, start + count), budget) if budget > 1 else 1
+        return min(budget, max(used + _CUT_COST, math.ceil(count / per_unit)))
+
+    @override
+    def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
+        return _or_nothing(self.contents, value, kind) if budget else []
+
+    @override
+    def _add_entries(self, base: str, value: Any, budget: int) -> int:
+        ends = _last_items(base, value) if self._looks_at_ends else None
+        if ends is None:
+            return super()._add_entries(base, value, budget)
+        left, unread = budget, sum(identity(type(each)) not in PLAIN for each in ends)
+        for each in ends:
+            if not left:
+                break
+            left -= self.add(each, max(1, left // (unread + 1) if identity(type(each)) in PLAIN else left // unread))
+            unread -= identity(type(each)) not in PLAIN
+        return budget - left
+
+
+def _last_items(base: str, value: Any) -> list[Any] | None:
+    """Return the last items of a container, the newest first. None for a set, which has no order."""
+    if base in ("set", "frozenset", "collections.OrderedDict"):  # A snapshot changes the order of the dict inside.
+        return None
+    if issubclass(type(value), dict):
+        return [each for item in islice(reversed(dict.items(value)), _LAST_ITEMS) for each in item]
+    if base == "tuple":
+        return list(reversed(tuple.__getitem__(value, slice(-_LAST_ITEMS, None))))
+    newest_first = deque.__reversed__(value) if base == "collections.deque" else list.__reversed__(value)
+    return list(islice(newest_first, _LAST_ITEMS))
+
+
+def _or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return read(*arguments)
+    except BaseException as error:  # User code may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return []
+
+
+def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None]:
+    """Return a hash of a whole value, however large, and the hash that release 0.1.0 gave it, if that was another.
+
+    The order of a dict's items does not count. ``instead`` is as for ``digest``. Raises TooTangled or Unreadable.
+    """
+    walk = _ExactWalk(instead)
+    found = walk.hashed([value])
+    if walk.is_as_before:
+        return found, None
+    try:
+        return _hash([found]), WholeWalk(instead).hashed([value])  # Hashed again, so that it equals no former hash.
+    except Exception:  # That release has refused these arguments, so no key of its has their hash.
+        return _hash([found]), None
+
+
+class _ExactWalk(_Reader, WholeWalk):
+    """Walks over all of a value, for ``fingerprints``."""
+
+    def __init__(self, instead: Instead) -> None:
+        WholeWalk.__init__(self, lambda value: None if isinstance(value, type) else instead(value))
+        self._readers = {}
+        self._name_of = instead
+        #: Whether the value has only plain values, builtin containers and handles, which ``WholeWalk`` hashes alike.
+        self.is_as_before = True
+
+    @override
+    def _name(self, cls: type) -> str:
+        (name,) = self._name_of(cls) or (cls.__name__,)
+        if name != cls.__name__:
+            return str(name)
+        module = str(cls.__module__).replace("__mp_main__", "__main__")  # A script has that name in multiprocessing.
+        if name == "RangeIndex" and module.startswith("pandas"):  # It is only a way to store the labels 0, 1, 2.
+            return self._name(cls.__mro__[1])
+        return f"{module}.{name}"
+
+    @override
+    def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
+        self.is_as_before = False
+        cls = type(value)
+        try:
+            if issubclass(cls, type):
+                return [self._name(value)]
+            if cls is CodeType:
+                return [value.co_code, value.co_consts, value.co_names, *_parameters(value)]
+            parts = self.contents(value, kind)
+            if cls is FunctionType and ("<" in value.__qualname__ or (value.__closure__ and goes_by_value(value))):
+                parts += _captured(value)  # Its name is not unique.
+            return [[each.size, each.cut(0, each.size)] if type(each) is Items else each for each in parts]
+        except Exception as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            raise Unreadable(f"reading a {type_name(cls)} has raised {summary_of(error)}") from error
+
+    @override
+    def _reduced(self, value: Any, kind: TypeInfo) -> Any:
+        if is_iterator(type(value)):
+            return value.__reduce__()
+        return cloudpickle.Pickler.dispatch_table.get(type(value), kind.reduce)(value)
+
+    @override
+    def _is_cache(self, value: Any, name: str, stored: Any) -> bool:
+        """Return whether a cached property gives its stored value again. If not, that was assigned, or changed."""
+        compute = getattr(getattr(type(value), name, None), "func", None)
+        if compute is None:  # The hash that attrs stores.
+            return True
+        return self.hashed([stored]) == self.hashed(_or_nothing(lambda: [compute(copy.copy(value))]))
+
+
+def _parameters(code: CodeType) -> tuple[Any, ...]:
+    return code.co_argcount, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+
+
+def _captured(function: FunctionType) -> list[Any]:
+    """Return a function's code, and all values that are sent with it."""
+    known = function.__globals__ if goes_by_value(function) else {}
+    used = {name: known[name] for name in _global_names(function.__code__) if name in known}
+    return [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__, used]
+
+
+def _global_names(code: CodeType) -> Iterator[str]:
+    yield from (step.argval for step in dis.get_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+    for inner in code.co_consts:
+        if type(inner) is CodeType:
+            yield from _global_names(inner)

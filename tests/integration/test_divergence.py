@@ -1,0 +1,68 @@
+"""Replicas that differ are found out in a quiet ensemble, and replicas with equal library values are left alone."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.testing import Faults
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.waiting import until
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
+
+
+@concoord.replicated(determinism="ignore")
+class Books:
+    def __init__(self) -> None:
+        self.rows = pd.DataFrame({"kind": pd.Categorical(["tea"]), "price": np.ones(1)})
+        self.marks = 0
+
+    def add(self, rows: pd.DataFrame) -> int:
+        self.rows = pd.concat([self.rows, rows], ignore_index=True)
+        return len(self.rows)
+
+    def mark(self, parent: int) -> int:
+        """Count a mark only in the executor of one replica."""
+        self.marks += os.getppid() == parent
+        return self.marks
+
+    @concoord.readonly
+    def summary(self) -> str:
+        return str(self.rows.describe())
+
+
+def test_the_status_tells_when_the_state_of_the_leader_is_replaced(own_ensemble: MakeEnsemble) -> None:
+    ensemble = own_ensemble()
+    books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
+    add = books.add.options(idempotency_key="first")
+    rows = pd.DataFrame({"kind": pd.Categorical(["tea"]), "price": 2.0})
+    assert add(rows) == add(rows.copy()) == 2
+    with pytest.raises(concoord.IdempotencyError):
+        add(rows.assign(kind=pd.Categorical(["rum"])))
+    books.summary()
+
+    def notes() -> list[str]:
+        return [each for each in ensemble.status().notes if "diverged" in each]
+
+    leader = ensemble.status().leader
+    assert leader is not None
+    assert books.mark(leader.pid) == 1
+    until(notes)
+    assert books.mark(0) == 0
+
+    faults = Faults(ensemble)
+    faults.wait_ready()
+    faults.kill_leader()  # The replica that was restored is now compared with one that was not.
+    assert books.add(rows) == 3
+    faults.wait_ready()
+    note, *others = notes()
+    assert others == []
+    assert "(Books 'books')" in note
+    assert "Books.mark" in note
+    assert "replaces the leader's" in note
