@@ -30,20 +30,21 @@ _SHIPPED = "concoord_ray.objects."
 
 def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
     """Record that code of an object has run without a reply, so that a report of a difference can name that code."""
-    state.reply_digests.add(state.objects.class_name(object_id), method, b"", object_id)
-    compare_soon(state, object_id)
+    if compare_soon(state, object_id):
+        state.reply_digests.add(state.objects.class_name(object_id), method, b"", object_id)
 
 
-def compare_soon(state: ReplicatedState, object_id: int) -> None:
-    """Make an object due for a comparison, if it is of a user's class."""
+def compare_soon(state: ReplicatedState, object_id: int) -> bool:
+    """Make an object due for a comparison if it exists and is of a user's class, and return whether it is."""
     record = state.objects.record(object_id)
     if record is None or record.code.stored.full_name.startswith(_SHIPPED):
-        return
+        return False
     state.uncompared[object_id] = None
     if state.compare_at_ns is None:
         state.compare_at_ns = state.time_ns + _DELAY_NS
     elif len(state.uncompared) >= _MANY_OBJECTS:
         state.compare_at_ns = min(state.compare_at_ns, state.time_ns)
+    return True
 
 
 def checkpoint(state: ReplicatedState, *, samples_all: bool) -> DigestReport:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from concoord_ray.errors import NoSuchObject, ObjectExists
 from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.protocol.commands import Command, Create, FaultKind
@@ -72,6 +73,7 @@ class Families:
             method = f"{family.info.class_name}.__init__"
             mark(object_id, method, FaultKind.CONSTRUCTOR)
             answer = self._lifecycle.after_constructor(session, context, objects.create_keyed(context, family, key[1]))
+            note_run(calls.state, object_id, "__init__")
             if answer is not None:
                 calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
         return answer or objects[object_id]

@@ -38,6 +38,9 @@ from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import no_such_id, raised, refuse, value
 from concoord_ray.store.upgrade import is_needed
 
+#: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
+_COMPARED_KEYS = 256
+
 
 class Lifecycle:
     """The handlers of the commands that decide which objects exist, and which classes they have."""
@@ -55,8 +58,7 @@ class Lifecycle:
         answer = self._create(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         state.objects.next_id = object_id + 1
-        if state.objects.record(object_id) is not None:
-            note_run(state, object_id, "__init__")
+        note_run(state, object_id, "__init__")
         return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
 
     def construct(self, session: Session, seq: int, command: Construct) -> Answer:
@@ -88,7 +90,8 @@ class Lifecycle:
             error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
         if error is not None:
             return self._calls.note_error(command.object_id, "the upgrade", error)
-        note_run(self._calls.state, command.object_id, "migrate")
+        for each in records[:_COMPARED_KEYS]:
+            note_run(self._calls.state, each.info.object_id, "migrate")
         return value(self._calls.state.objects.info(command.object_id))
 
     def reinstate(self, command: Reinstate) -> Answer:

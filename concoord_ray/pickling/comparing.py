@@ -1,8 +1,8 @@
 """Tell whether values in different processes are equal: the states of replicas, and the arguments of keyed calls.
 
-Both kinds of digest read an object by one rule, ``_Reader.contents``. An object consists of all that its pickle would
-carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its items
-and labels, however they are stored (``libraries``).
+Both kinds of digest read an object by one rule, ``_ContentWalk.contents``. An object consists of all that its pickle
+would carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its
+items and labels, however they are stored (``libraries``).
 
 They differ in which mistake is the worse one:
 
@@ -47,7 +47,7 @@ class Unreadable(ValueError):
     """A part of a value cannot be read for a fingerprint."""
 
 
-class _Reader(Walk):
+class _ContentWalk(Walk):
     """A walk that reads objects by the rule of this module."""
 
     #: The function of ``libraries`` for each class that was met, by the identity of the class.
@@ -135,7 +135,7 @@ def _hash(tokens: list[bytes]) -> bytes:
     return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
 
 
-class Sampler(_Reader):
+class Sampler(_ContentWalk):
     """Computes the digests that replicas compare. ``digest.digest`` explains the budget, the seed and what counts."""
 
     def __init__(self, seed: int) -> None:
@@ -237,7 +237,7 @@ def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None]:
         return _hash([found]), None
 
 
-class _ExactWalk(_Reader, WholeWalk):
+class _ExactWalk(_ContentWalk, WholeWalk):
     """Walks over all of a value, for ``fingerprints``."""
 
     def __init__(self, instead: Instead) -> None:

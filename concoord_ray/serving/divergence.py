@@ -16,8 +16,8 @@ _NAMED = 8
 #: The reports of this many slots are remembered, so that a slow replica's report can still be compared.
 REMEMBERED = 8
 ADVICE = (
-    "Methods must do the same on every replica. They must not depend on files, the network, process ids, memory "
-    "addresses or the order of a set, and a @readonly method must change nothing."
+    "Methods must do the same on every replica: keep all state in the object, sort what comes out of a set, pass what "
+    "comes from files, the network or the machine as arguments, and change nothing in a @readonly method."
 )
 
 
@@ -86,7 +86,7 @@ def _listed(names: Iterable[Any]) -> str:
     return ", ".join(texts[:_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
-class Finding(NamedTuple):
+class Difference(NamedTuple):
     """A difference between the replicas' states at one slot, and its remedy."""
 
     slot: int
@@ -120,7 +120,7 @@ class Comparison:
         """Forget all reports, because another replica leads. If this one leads again, it gets those that still hold."""
         self._by_slot, self._told, self._open = {}, set(), None
 
-    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Finding | None:
+    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Difference | None:
         """Add a replica's report. Return the difference that it shows, unless that is known or needs more reports."""
         slot = report.slot
         if slot <= self._void_to:
@@ -140,12 +140,12 @@ class Comparison:
             return None
         minority, text = found
         if not minority:
-            return Finding(slot, text, verdict=_verdict(list(reports.values())))
+            return Difference(slot, text, verdict=_verdict(list(reports.values())))
         wrong = tuple(member for member in minority if (slot, member) not in self._told)
         self._told.update((slot, member) for member in wrong)
-        return Finding(slot, text, wrong, tuple(each for each in reports if each not in minority)) if wrong else None
+        return Difference(slot, text, wrong, tuple(each for each in reports if each not in minority)) if wrong else None
 
-    def overdue(self, view: View, now_s: float) -> Finding | None:
+    def overdue(self, view: View, now_s: float) -> Difference | None:
         """Return a verdict on a difference that no further report has settled in time.
 
         The missing replica may be dead, or have restored a later snapshot, so its report may never come.
@@ -158,7 +158,7 @@ class Comparison:
             return None
         where = f"at slot {slot}: {_difference(next(iter(reports.values())), set(reports.values()))}"
         text = f"{_listed(reports)} disagree, and the others have not reported, {where}"
-        return Finding(slot, text, verdict=_verdict(list(reports.values())))
+        return Difference(slot, text, verdict=_verdict(list(reports.values())))
 
     def _reports(self, slot: int, view: View) -> dict[Member, DigestReport]:
         """Return the reports of a slot, from the latest incarnation of each replica of the view."""

@@ -24,7 +24,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Verdict
 from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
-from concoord_ray.serving.divergence import ADVICE, REMEMBERED, Comparison, Finding
+from concoord_ray.serving.divergence import ADVICE, REMEMBERED, Comparison, Difference
 from concoord_ray.serving.verdicts import Verdicts
 
 logger = logging.getLogger(__name__)
@@ -581,7 +581,7 @@ class StateKeeping:
         stopped = self._stopped_slot()
         return self._replica.learner.next_slot if stopped is None else stopped
 
-    def _settle(self, found: Finding | None, now_s: float) -> None:
+    def _settle(self, found: Difference | None, now_s: float) -> None:
         """Act on a difference between the replicas, and tell of it in the log and in the status."""
         if found is None:
             return

@@ -24,7 +24,7 @@ from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Outcom
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.results import Applied, DigestReport, ObjectDigest, Reinstall, ReplyDigest
 from concoord_ray.runtime.timer import call_later
-from concoord_ray.serving.divergence import Comparison, Finding, compare
+from concoord_ray.serving.divergence import Comparison, Difference, compare
 from concoord_ray.serving.transfer import Snapshot, StateKeeping
 from concoord_ray.store.table import raised, refuse, value
 from tests.machine.log import Log, calling
@@ -549,7 +549,7 @@ def test_a_diverged_leader_sends_no_results() -> None:
     session = entry_of(client, 0).session
     read, called = (Reply(session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
     last = DigestReport(service.applied_slot, 0, (), (), b"")
-    with patch.object(Comparison, "add", lambda *_: Finding(0, "", (service.replica.me,), others)):
+    with patch.object(Comparison, "add", lambda *_: Difference(0, "", (service.replica.me,), others)):
         service.executed(Applied(service.applied_slot, digests=[last], replies=[called]), cluster.now_s)
     service.answer(read)
     assert not any(isinstance(message, Reply) for _, message in service.to_clients)

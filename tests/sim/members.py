@@ -46,7 +46,7 @@ from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.serving.divergence import Comparison, Finding
+from concoord_ray.serving.divergence import Comparison, Difference
 from concoord_ray.store.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
@@ -287,7 +287,7 @@ class CheckpointsAgree:
 class WatchedComparison(Comparison):
     """Fails the run if a comparison of states finds a difference."""
 
-    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Finding | None:
+    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Difference | None:
         process = Process.current
         process.watch.compared.received(replica, report, process.host.scheduler.now_s)
         found = super().add(replica, report, view, now_s)
