@@ -25,7 +25,6 @@ _LEAST_BUDGET = 32
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
-_SHIPPED = "concoord_ray.objects."
 
 
 def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
@@ -37,7 +36,7 @@ def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
 def compare_soon(state: ReplicatedState, object_id: int) -> bool:
     """Make an object due for a comparison if it exists and is of a user's class, and return whether it is."""
     record = state.objects.record(object_id)
-    if record is None or record.code.stored.full_name.startswith(_SHIPPED):
+    if record is None or record.code.is_shipped:
         return False
     state.uncompared[object_id] = None
     if state.compare_at_ns is None:

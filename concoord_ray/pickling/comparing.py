@@ -29,6 +29,7 @@ from typing import Any
 import cloudpickle
 from typing_extensions import override
 
+from concoord_ray.pickling import generators
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.pickling.libraries import READERS, Items
@@ -64,6 +65,8 @@ class _ContentWalk(Walk):
             return [value.__name__]
         if issubclass(cls, enum.Enum):
             return [value._name_ or value._value_]
+        if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
+            return [place]
         if identity(cls) not in self._readers:
             self._readers[identity(cls)] = _reader_of(cls)
         if (read := self._readers[identity(cls)]) is not None:
