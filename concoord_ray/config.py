@@ -61,7 +61,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     # The archive.
     #: The URL of the archive, where the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
     archive: str = ""
-    #: How far back in time a restore from the archive can go. Data that only older states need are deleted.
+    #: How far back a restore from the archive can go, in time that the ensemble has run. Older data are deleted.
     archive_retention_s: float = 7 * 24 * 3600.0
     #: Another run may take the archive over if the run that owns it has not written to it for this long, and does not
     #: answer. An idle run writes three times in this period.

@@ -74,7 +74,7 @@ _FILE_NAME = "state"
 #: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
 _PATIENCE_ELECTIONS = 3
 _LOOK_AGAIN_S = 0.1
-#: Margin that is added to the lag that an archive reports, because clocks differ a little.
+#: An archive with a greater lag is late. It is also the margin for a comparison of that lag with this machine's clock.
 _ARCHIVE_LAG_S = 5.0
 #: How long a recovery waits for the old ensemble to flush its last calls to the archive.
 _LAST_FLUSH_S = 20.0
@@ -401,11 +401,12 @@ def _archive_if_further(
 def _flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
     """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
 
-    A ``wall_ns`` of None stands for the latest state.
+    A ``wall_ns`` of None stands for the latest state. This machine's clock may differ from the leader's, so it is asked
+    only if the archive is late, when a flush may fail.
     """
     if plan.config.archive and checked_source(source) in (plan.config.archive, f"{plan.config.archive}/{plan.name}"):
-        lag_s = (status(plan.name).archive_lag_s or 0.0) + _ARCHIVE_LAG_S
-        if wall_ns is None or wall_ns / 1e9 > time.time() - lag_s:
+        lag_s = status(plan.name).archive_lag_s or 0.0
+        if wall_ns is None or lag_s <= _ARCHIVE_LAG_S or wall_ns / 1e9 > time.time() - lag_s - _ARCHIVE_LAG_S:
             flush(plan.name)
 
 

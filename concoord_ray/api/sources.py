@@ -15,6 +15,7 @@ from typing import NamedTuple
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, RunInfo
+from concoord_ray.archive.moments import state_at
 from concoord_ray.cluster.restoring import OnProgress, step
 from concoord_ray.disk.files import (
     checked_target,
@@ -86,7 +87,7 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
     found = _find_at_url(source, name) if isinstance(source, str) else source
     if isinstance(found, tuple):
         chain, last = found
-        saved = chain.state(last, progress) if wall_ns is None else chain.state_at(wall_ns, progress)[1]
+        saved = chain.state(last, progress) if wall_ns is None else state_at(chain, wall_ns, progress)
         return SourceState(saved, f"the archive {chain}", last.owner)
     if wall_ns is not None:
         raise ConfigurationError(f"at= needs an archive, and {source} has only one state. Leave at= out to take that.")

@@ -18,6 +18,8 @@ log, names the newest snapshot, and is its owner's sign of life. The models are 
   limit, the chain goes on from a new snapshot, and has a **gap**.
 - A8. If the archive is deleted, its owner writes it again. But if another run has begun a new chain first, the owner
   deletes the link that it has put into that chain, and is fenced.
+- A9. Wall time is only a label. Retention goes by the chain's own monotonic **age**, and a takeover by the silence that
+  the next owner has watched. A restore to a wall time is refused unless the log has one state for it (``timeline``).
 
 Nothing here needs Ray, unpickles anything, or stores the ensemble's secret.
 """

@@ -25,17 +25,17 @@ from concoord_ray.archive.link import (
     decode_link,
     encode_link,
 )
+from concoord_ray.archive.timeline import ClockReading
 from concoord_ray.disk.files import file_pieces, parse_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
 
 _LOG, _SNAPSHOTS = "log", "snapshots"
 #: The number of links that a restore downloads at once.
-_AT_ONCE = 16
+AT_ONCE = 16
 #: How many further links a search tries in place of one that is damaged or missing.
 _NEIGHBOURS = 4
 _UNDO = "Put it back, or go back to a time before it with concoord.recover(source=..., at=...)."
@@ -108,8 +108,8 @@ class Chain:
 
     def oldest(self, last: ChainLink) -> ChainLink:
         """Return the first link whose state can be restored."""
-        first = self._first_number()
-        before = self._search(first, last.number, lambda link: link.first_link < first or link.next_slot == NO_STATE)
+        first = self.first_number()
+        before = self.search(first, last.number, lambda link: link.first_link < first or link.next_slot == NO_STATE)
         return self.read(first if before is None else min(before.number + 1, last.number))
 
     def snapshot_keys(self) -> dict[str, int]:
@@ -126,7 +126,7 @@ class Chain:
             )
         numbers = range(link.first_link, link.number + 1)
         segments = []
-        pool = ThreadPoolExecutor(_AT_ONCE, "concoord-archive")
+        pool = ThreadPoolExecutor(AT_ONCE, "concoord-archive")
         try:
             snapshot = pool.submit(self._snapshot, link.snapshot)
             for done, each in enumerate(pool.map(self.read, numbers), 1):
@@ -139,32 +139,6 @@ class Chain:
             pool.shutdown(cancel_futures=True)
         progress("Reading the archive", len(numbers) + 1, len(numbers) + 1)
         return saved.extended(segments, str(self))
-
-    def state_at(
-        self, wall_ns: int, progress: Callable[[str, int, int], None] = lambda *_: None
-    ) -> tuple[ChainLink, SavedState]:
-        """Download the state as it was at a wall time. Also return the last link before that time.
-
-        Raises ConfigurationError if the archive does not have that time, and StorageCorrupt as ``state`` does.
-        """
-        first, end = self._first_number(), self._last_number()
-        link = self._search(first, end, lambda each: each.as_of_ns <= wall_ns)
-        following = None
-        while link is not None and link.number < end and (following := self.read(link.number + 1)).as_of_ns <= wall_ns:
-            link, following = following, None  # The search has passed over a missing link.
-        if link is None or link.first_link < first or link.next_slot == NO_STATE:
-            last = self.last()
-            has = "is empty" if last is None else f"begins at {time_text(self.oldest(last).as_of_ns)}"
-            raise ConfigurationError(f"at={time_text(wall_ns)}: {self} {has}.")
-        if following is not None and following.follows_gap:
-            raise ConfigurationError(
-                f"at={time_text(wall_ns)}: {self} has a gap from {time_text(link.as_of_ns)} to "
-                f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
-            )
-        saved = self.state(link, progress)
-        if following is not None and following.owner.history == link.owner.history:
-            saved = saved.extended(following.segments(str(self)), str(self))
-        return link, saved.until(wall_ns)
 
     # Writing.
 
@@ -195,18 +169,18 @@ class Chain:
         Raises ConfigurationError if the store does not have put-if-absent.
         """
         now_ns = time.time_ns()
-        link = ChainLink(1, LinkKind.CLAIM, run, now_ns, now_ns, 0, members=members)
-        if previous is not None:
-            link = replace(link, number=previous.number + 1, next_slot=previous.next_slot, snapshot=previous.snapshot)
-            link = replace(link, effort_bytes=previous.effort_bytes)
-        if is_restart:
-            link = (
-                replace(link, as_of_ns=previous.as_of_ns) if previous else replace(link, as_of_ns=0, next_slot=NO_STATE)
-            )
-        elif seed and (previous is None or previous.owner.ensemble != run.ensemble):
-            first = SnapshotRef(link.number, header(seed).next_slot, run.run_id, len(seed), now_ns, link.effort_bytes)
-            self.upload(first, seed, run.ensemble)
-            link = replace(link, next_slot=first.slot, snapshot=first, wall_ns=time.time_ns())
+        if previous is None:
+            link = ChainLink(1, LinkKind.CLAIM, run, now_ns, 0, NO_STATE if is_restart else 0, founder=run.run_id)
+        else:
+            link = previous.following(LinkKind.CLAIM, run, now_ns)
+        if not is_restart:
+            if seed and (previous is None or previous.owner.ensemble != run.ensemble):
+                slot = header(seed).next_slot
+                first = SnapshotRef(link.number, slot, run.run_id, len(seed), now_ns, link.effort_bytes, link.age_s)
+                self.upload(first, seed, run.ensemble)
+                link = replace(link, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
+            link = link.with_readings([ClockReading(link.next_slot, now_ns)])
+        link = replace(link, members=members)
         last = self.append(link, previous).link
         if last == link and self.bucket.create(key_of(link.number), encode_link(link)):
             raise ConfigurationError(
@@ -219,9 +193,9 @@ class Chain:
         """Write a snapshot, in the format of a backup."""
         self.bucket.put(snapshot.key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
 
-    def prune(self, last: ChainLink, wall_ns: float) -> None:
-        """Delete the snapshots and links that are needed only to restore times before ``wall_ns``."""
-        kept = self._search(self._first_number(), last.number, lambda link: link.as_of_ns <= wall_ns)
+    def prune(self, last: ChainLink, retention_s: float) -> None:
+        """Delete the snapshots and links that are needed only for states over ``retention_s`` older than ``last``."""
+        kept = self.search(self.first_number(), last.number, lambda link: link.age_s <= last.age_s - retention_s)
         if kept is None or kept.first_link == 1 or not self._is_whole(kept):
             return
         old = [key for key, first_link in self.snapshot_keys().items() if first_link < kept.first_link]
@@ -238,7 +212,7 @@ class Chain:
     def _has_begun_anew(self, known: ChainLink) -> bool:
         """Return whether the chain that contained ``known`` was deleted, and another run has begun a new chain."""
         first = None if self.bucket.exists(key_of(known.number)) else self.find(1)
-        return first is not None and first.owner.run_id != known.owner.run_id and first.wall_ns > known.wall_ns
+        return first is not None and first.founder != known.founder
 
     def _snapshot(self, snapshot: SnapshotRef | None) -> bytes:
         if snapshot is None:
@@ -261,14 +235,15 @@ class Chain:
             for thousands in names(f"{_LOG}/{millions}"):
                 yield sorted(map(int, names(f"{_LOG}/{millions}/{thousands}")))
 
-    def _last_number(self) -> int:
+    def last_number(self) -> int:
+        """Return the number of the last link, which may be damaged; 0 if there is none."""
         return next((numbers[-1] for numbers in self._folders(backwards=True) if numbers), 0)
 
-    def _first_number(self) -> int:
+    def first_number(self) -> int:
         """Return the number below which retention has deleted the chain."""
         return 1 if self.bucket.exists(key_of(1)) else min(self.snapshot_keys().values(), default=1)
 
-    def _search(self, low: int, high: int, is_early: Callable[[ChainLink], bool]) -> ChainLink | None:
+    def search(self, low: int, high: int, is_early: Callable[[ChainLink], bool]) -> ChainLink | None:
         """Return the last link from ``low`` to ``high`` for which ``is_early`` is true, or None. Uses bisection.
 
         If some links are unreadable, the result may be an earlier link.

@@ -7,11 +7,14 @@ this package with another protocol can still tell who owns an archive.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
@@ -73,6 +76,8 @@ class SnapshotRef(msgspec.Struct, frozen=True):
     wall_ns: int
     #: The chain's ``effort_bytes`` before ``first_link``.
     effort_bytes: int = 0
+    #: The chain's ``age_s`` when the snapshot was begun.
+    age_s: float = 0.0
 
     @property
     def key(self) -> str:
@@ -100,7 +105,7 @@ class ChainLink(msgspec.Struct, frozen=True):
     #: When it was written, by the writer's clock.
     wall_ns: int
     #: The chain up to this link has every slot below ``next_slot``. These slots include all calls that were answered
-    #: before the wall time ``as_of_ns``.
+    #: before the wall time ``as_of_ns``. It goes back if the clock does.
     as_of_ns: int
     next_slot: int
     #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in link 1.
@@ -113,23 +118,34 @@ class ChainLink(msgspec.Struct, frozen=True):
     follows_gap: bool = False
     #: An encoded segment, or nothing.
     log: bytes = b""
+    #: For how long the chain's owners have been writing it, by their monotonic clocks. Release 0.1.0 did not count.
+    age_s: float = 0.0
+    #: The stretch in which the previous link has ended, and those that begin in this one. Release 0.1.0 wrote none.
+    stretches: tuple[Stretch, ...] = ()
+    #: The id of the run that has written link 1. It tells this chain from one that was begun after its deletion.
+    founder: str = ""
 
     @property
     def first_link(self) -> int:
         """The first link that a restore of this link's state reads."""
         return 1 if self.snapshot is None else self.snapshot.first_link
 
-    def is_stale(self, watched_s: float, wall_ns: int) -> bool:
-        """Return whether this link is too old to show that its owner is alive.
+    def is_stale(self, watched_s: float) -> bool:
+        """Return whether this link no longer shows that its owner is alive, after ``watched_s`` without a newer one.
 
-        The caller has seen no newer link for ``watched_s``. The link is stale once that reaches ``archive_takeover_s``.
-        If the link is already that old at ``wall_ns``, half of that time suffices. Some watching is still needed, as
-        clocks may differ between clusters, and an idle owner writes a link within that half. A link that is ten times
-        as old is stale at once.
+        The link's wall time plays no part: with a wrong clock on either side, a living owner would lose its archive.
         """
-        takeover_s, age_s = self.owner.config.archive_takeover_s, (wall_ns - self.wall_ns) / 1e9
-        is_old = age_s >= takeover_s and watched_s >= takeover_s / 2
-        return is_old or watched_s >= takeover_s or age_s >= 10 * takeover_s
+        return watched_s >= self.owner.config.archive_takeover_s
+
+    def following(self, kind: LinkKind, owner: RunInfo, wall_ns: int) -> ChainLink:
+        """Return the next link, with the same state as this one and no log."""
+        link = replace(self, number=self.number + 1, kind=kind, owner=owner, wall_ns=wall_ns, members=())
+        return replace(link, follows_gap=False, log=b"", stretches=self.stretches[-1:])
+
+    def with_readings(self, readings: Iterable[ClockReading], *, may_have_stopped: bool = False) -> ChainLink:
+        """Return this link with the ``stretches`` and the ``as_of_ns`` that follow from its readings of the clocks."""
+        stretches = continued(self.stretches, self.number, readings, may_have_stopped=may_have_stopped)
+        return replace(self, stretches=stretches, as_of_ns=stretches[-1].end_ns) if stretches else self
 
     def segments(self, origin: str) -> list[Segment]:
         """Return the log in this link. ``origin`` is the URL that errors name."""

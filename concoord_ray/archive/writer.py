@@ -12,6 +12,7 @@ import math
 from msgspec.structs import replace
 
 from concoord_ray.archive.link import NO_STATE, ChainLink, Contact, LinkKind, RunInfo, SnapshotRef
+from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER, Learner
 from concoord_ray.paxos.replica import Replica
@@ -70,6 +71,10 @@ class ChainWriter:
         self._stage = _Stage.NONE
         #: The size of the log between two slots, as (first slot, next slot, bytes).
         self._counted = (0, 0, 0)
+        #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
+        self._born_at_s: float | None = None
+        #: Whether this replica has seen no leader keep ensemble time yet. All replicas may then have been stopped.
+        self.may_have_stopped = True
 
     # Ownership.
 
@@ -104,7 +109,7 @@ class ChainWriter:
         """Forget the end of the chain, because another replica may lead and write."""
         if not self.is_over:
             self.last, self.has_written, self._has_failed = None, False, False
-            self._written_at_s = -math.inf
+            self._written_at_s, self._born_at_s = -math.inf, None
         if self._stage is not _Stage.UPLOADING:
             self._coming, self._stage = None, _Stage.NONE
 
@@ -130,30 +135,33 @@ class ChainWriter:
         return (since_s >= _INTERVAL_S or self._has_more) and (has_news or uploaded is not None)
 
     def next_link(
-        self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int
+        self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int, time_ns: int
     ) -> tuple[ChainLink, Segment | None]:
         """Return the next link to write, and the segment of the log that goes into it, if any.
 
-        The segment has only executed slots, since no client has had a reply from a later slot.
+        The segment has only executed slots, since no client has had a reply from a later slot. ``time_ns`` is the
+        ensemble time that goes with ``wall_ns``.
         """
         last, log, applied_slot = self.last, replica.learner, replica.truncation.applied_slot
         assert last is not None
-        link = ChainLink(
-            last.number + 1, LinkKind.LOG, self._run, wall_ns, last.as_of_ns, last.next_slot, last.snapshot
-        )
+        link, readings = last.following(LinkKind.LOG, self._run, wall_ns), []
         new, continues = self._uploaded(replica), self._continues(log)
         if new is not None and not continues and new.slot >= last.next_slot:
-            link = replace(link, as_of_ns=new.wall_ns, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
+            link = replace(link, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
+            readings.append(ClockReading(new.slot, new.wall_ns))
             continues = new.slot >= log.first_slot
         page = log.page(link.next_slot, _RETRY_BYTES if self._has_failed else _LINK_BYTES) if continues else []
         values = tuple([each.value for each in page if each.slot < applied_slot])
         segment = Segment(self._run.ensemble, link.next_slot, values)
-        is_complete = continues and segment.next_slot >= applied_slot >= replica.leader.adopted_below
-        as_of_ns = max(link.as_of_ns, _wall_of(segment), wall_ns if is_complete else 0)
+        readings += readings_in(segment)
+        if continues and segment.next_slot >= applied_slot >= replica.leader.adopted_below:  # Nothing is missing.
+            readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
+        link = link.with_readings(readings, may_have_stopped=self.may_have_stopped)
         least_bytes = self._config.snapshot_log_bytes
         effort_bytes = sum(map(len, segment.values)) + len(segment.values) * (least_bytes // _SLOTS)
         effort_bytes += last.effort_bytes + least_bytes // _LINKS
-        link = replace(link, as_of_ns=as_of_ns, next_slot=segment.next_slot, effort_bytes=effort_bytes, members=members)
+        link = replace(link, next_slot=segment.next_slot, effort_bytes=effort_bytes, members=members)
+        link = replace(link, age_s=self._age_s(last, now_s))
         if new is not None and new.slot <= link.next_slot:
             link = replace(link, snapshot=new)
         if _has_all(replica, link) and (self._is_whole or link.snapshot is new):
@@ -165,6 +173,8 @@ class ChainWriter:
         """Record the end of the chain, as found by reading it or by an attempt to write a link."""
         self.last, self._is_whole, self._has_failed = last, is_whole, False
         self.has_written |= was_writing and self.successor is None
+        if was_writing and last.as_of_ns == last.wall_ns:  # The link has a reading of the present ensemble time.
+            self.may_have_stopped = False
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
             self.wanted_slot = 0
         self._drop_if_superseded()
@@ -172,6 +182,12 @@ class ChainWriter:
     def failed(self, now_s: float) -> None:
         """Record that reading the chain's end, or writing a link, has failed. A failed write may have taken effect."""
         self._has_failed, self._written_at_s = True, now_s
+
+    def _age_s(self, last: ChainLink, now_s: float) -> float:
+        """Return the chain's age. The time between the last leader's last link and this leadership is not counted."""
+        if self._born_at_s is None or now_s - self._born_at_s < last.age_s:
+            self._born_at_s = now_s - last.age_s
+        return max(last.age_s, now_s - self._born_at_s)
 
     def _continues(self, log: Learner) -> bool:
         """Return whether the chain can go on with this replica's log, without a new snapshot."""
@@ -182,7 +198,7 @@ class ChainWriter:
 
     # Snapshots.
 
-    def begin_snapshot(self, replica: Replica, now_s: float, wall_ns: int) -> None:
+    def begin_snapshot(self, replica: Replica, now_s: float) -> None:
         """Ask for a snapshot if one is due.
 
         One is due, among other cases, when the log since the last snapshot is as large as that snapshot, and at least
@@ -198,13 +214,13 @@ class ChainWriter:
             is_due = replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
         elif old is not None and self._continues(replica.learner):
             has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
-            age_s = abs(wall_ns - old.wall_ns) / 1e9
+            age_s = self._age_s(last, now_s) - old.age_s
             is_old = age_s >= self._config.archive_retention_s / 2  # Retention deletes only what is before a snapshot.
             is_wanted = old.slot < self.wanted_slot <= applied_slot
             is_due = (has_grown and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
         if is_due:
-            self._coming = SnapshotRef(last.number + 1, applied_slot, self._run.run_id, 0, wall_ns, last.effort_bytes)
-            self._stage = _Stage.TAKING
+            coming = SnapshotRef(last.number + 1, applied_slot, self._run.run_id, 0, 0, last.effort_bytes)
+            self._coming, self._stage = replace(coming, age_s=self._age_s(last, now_s)), _Stage.TAKING
 
     def wants_snapshot(self, applied_slot: int) -> bool:
         """Return whether the replica is to take a snapshot now."""
@@ -261,26 +277,17 @@ class ChainWriter:
         self._counted = first, log.next_slot, size_bytes + log.grown_since(counted)[1]
         return slot if self._counted[2] <= most_bytes else NEVER
 
-    def missing_since_ns(self, replica: Replica) -> int | None:
-        """Return the wall time of the oldest executed slot that the archive lacks; None if it lacks none.
+    def is_behind(self, replica: Replica) -> bool:
+        """Return whether the archive may lack a slot that the replica has executed."""
+        return not self.is_released and self.next_slot < replica.truncation.applied_slot
 
-        The result is 0 if that time is unknown.
-        """
-        last, log = self.last, replica.learner
-        if self.is_released or self.next_slot >= replica.truncation.applied_slot:
-            return None
-        if last is None:
-            return 0
-        value = log.value_of(last.next_slot) if self._continues(log) else None
-        return (value and decode_outline(value).wall_ns) or last.as_of_ns
+    def missing_since_ns(self, log: Learner) -> int | None:
+        """Return the ensemble time of the oldest slot that the archive lacks; None if that is unknown."""
+        value = log.value_of(self.last.next_slot) if self.last is not None and self._continues(log) else None
+        return batch.stamp_ns if value and (batch := decode_outline(value)).wall_ns else None
 
 
 def _has_all(replica: Replica, link: ChainLink) -> bool:
     """Return whether the snapshot that ``link`` names holds the final state of the run (Rule A4)."""
     snapshot, view = link.snapshot, replica.view
     return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == link.next_slot
-
-
-def _wall_of(segment: Segment) -> int:
-    """Return the wall time of the last slot that has one, or 0."""
-    return next(filter(None, (decode_outline(value).wall_ns for value in reversed(segment.values))), 0)

@@ -136,7 +136,7 @@ class Guest:
 
     def _has_vanished(self, last: ChainLink) -> bool:
         now_s = time.monotonic()
-        if now_s < self._probe_at_s or not last.is_stale(now_s - self._last_since_s, time.time_ns()):
+        if now_s < self._probe_at_s or not last.is_stale(now_s - self._last_since_s):
             return False
         self._probe_at_s = now_s + _PROBE_INTERVAL_S
         return not ownership.members_answer(last) and self._chain.find(last.number + 1) is None

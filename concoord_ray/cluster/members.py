@@ -567,7 +567,7 @@ class EnsembleStatus:
     nodes_kept_alive: tuple[str, ...] = ()
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
-    #: They also name the objects and methods in which the replicas have lately differed.
+    #: They also name the objects and methods in which the replicas have lately differed, and jumps of the clock.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
@@ -663,7 +663,13 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
-        notes=(*placement.notes_of(seen), *_slow_methods(load), *_archive_notes(archive), *_divergences(reports)),
+        notes=(
+            *placement.notes_of(seen),
+            *_slow_methods(load),
+            *_archive_notes(archive),
+            *_divergences(reports),
+            *_clock_notes(reports.values()),
+        ),
         load=load,
         archive_lag_s=None if archive is None else archive.lag_s,
     )
@@ -684,6 +690,16 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
 def _divergences(reports: Mapping[actors.Key, MemberReport]) -> list[str]:
     """Return a note for each difference between the replicas that any of them remembers, the oldest first."""
     return [each.text for each in sorted({each for report in reports.values() for each in report.divergences})]
+
+
+def _clock_notes(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a note for each replica that has lately seen wall time jump while it led."""
+    return [
+        f"The leader's clock has jumped {'; then '.join(each.clock_jumps)}. concoord.now() has followed it, and timers "
+        f"and ttls are not affected. Check that the nodes' clocks are synchronized."
+        for each in reports
+        if each.clock_jumps
+    ]
 
 
 def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:

@@ -111,7 +111,7 @@ def await_vacancy(chain: Chain, last: ChainLink, until_s: float) -> ChainLink:
     """
     since_s, has_told = time.monotonic(), False
     while last.kind is not LinkKind.RELEASE:
-        is_stale = last.is_stale(time.monotonic() - since_s, time.time_ns())
+        is_stale = last.is_stale(time.monotonic() - since_s)
         if members_answer(last):
             raise OwnedElsewhere(chain, last)
         if (newest := chain.after(last)) is not last:

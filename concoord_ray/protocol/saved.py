@@ -77,19 +77,18 @@ class SavedState(msgspec.Struct, frozen=True):
                 f"concoord.shutdown() or concoord.backup() there: any Python can go on from what these leave."
             )
 
-    def until(self, wall_ns: int) -> SavedState:
-        """Return this state without the slots that were proposed after a wall time. The snapshot stays as it is.
+    def below(self, slot: int) -> SavedState:
+        """Return this state without the slots from ``slot`` on. The snapshot stays as it is.
 
         A dropped slot may carry a verdict that blames a call in a slot that stays. Such verdicts are appended in one
         extra slot, because the calls that they blame never took effect (Rule R21).
         """
-        batches = list(map(decode_outline, self.values))
-        count = next((index for index, batch in enumerate(batches) if batch.wall_ns > wall_ns), len(batches))
-        first_slot, values = self.first_slot, self.values[:count]
-        end = first_slot + count
+        first_slot = self.first_slot
+        values = self.values[: max(0, slot - first_slot)]
+        end = first_slot + len(values)
         verdicts = tuple(
             replace(each, answered_below=min(each.answered_below, end)) if each.slot >= first_slot else each
-            for batch in batches[count:]
+            for batch in map(decode_outline, self.values[len(values) :])
             for each in batch.verdicts
             if each.slot < end
         )

@@ -67,30 +67,32 @@ class Archiver:
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0
         #: When the archive was last known to lack nothing.
-        self._complete_at_ns = time.time_ns()
+        self._complete_at_s = time.monotonic()
         service.replica.truncation.archive_slot = 0
         if boot.config.storage and boot.history:
             self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
 
     def tick(self, now_s: float) -> None:
         """Begin the requests that are due."""
-        replica, writer, wall_ns = self._service.replica, self.writer, time.time_ns()
+        replica, writer = self._service.replica, self.writer
         if not (replica.is_leader or writer.is_over):
             writer.follow()
             others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
             if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
-                self._complete_at_ns = wall_ns - int(1e9 * (leader.archive.lag_s if leader.archive else 0))
+                self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)
+            writer.may_have_stopped &= replica.election.leader in (None, replica.me)
             self.report = None
         else:
             if _LOG not in self._tasks and writer.may_look(now_s):
                 self._begin(_LOG, self._look())
             elif _LOG not in self._tasks and writer.is_link_due(replica, now_s):
                 members = contacts((*self._participant.directory.members, self._participant.own_report()))
-                self._begin(_LOG, self._append(writer.last, *writer.next_link(replica, members, now_s, wall_ns)))
-            writer.begin_snapshot(replica, now_s, wall_ns)
+                clocks = time.time_ns(), self._service.now_ns(time.monotonic())
+                self._begin(_LOG, self._append(writer.last, *writer.next_link(replica, members, now_s, *clocks)))
+            writer.begin_snapshot(replica, now_s)
             if now_s >= self._prune_at_s and writer.has_written and not (replica.is_ending or _PRUNING in self._tasks):
-                self._prune(now_s, wall_ns)
-            self._update_report(wall_ns)
+                self._prune(now_s)
+            self._update_report(now_s)
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
 
     def offer(self, snapshot: Snapshot) -> None:
@@ -157,7 +159,7 @@ class Archiver:
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
             self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
         if self._service.replica.is_leader or writer.is_over:
-            self._update_report(time.time_ns())
+            self._update_report(now_s)
             self._participant.tell_registries()
 
     async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
@@ -165,22 +167,23 @@ class Archiver:
         result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
         self.writer.uploaded(time.monotonic(), has_failed=isinstance(result, Exception))
 
-    def _prune(self, now_s: float, wall_ns: int) -> None:
+    def _prune(self, now_s: float) -> None:
         retention_s = self._participant.boot.config.archive_retention_s
         self._prune_at_s = now_s + min(_PRUNE_INTERVAL_S, retention_s / 4)
-        self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, wall_ns - retention_s * 1e9))
+        self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
-    def _update_report(self, wall_ns: int) -> None:
+    def _update_report(self, now_s: float) -> None:
         replica, writer = self._service.replica, self.writer
-        since_ns = writer.missing_since_ns(replica)
-        if since_ns is None:
-            self._complete_at_ns = wall_ns
+        if not writer.is_behind(replica):
+            self._complete_at_s = now_s
+        elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
+            self._complete_at_s = now_s - self._service.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
         self.report = ArchiveReport(
             next_slot=writer.next_slot,
             snapshot_slot=0 if snapshot is None else snapshot.slot,
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
-            lag_s=max(0.0, (wall_ns - (since_ns or self._complete_at_ns)) / 1e9),
+            lag_s=max(0.0, now_s - self._complete_at_s),
             has_written=writer.has_written,
             error="" if writer.is_over else self._errors.get(_LOG) or self._errors.get(_SNAPSHOT, ""),
             is_ending=replica.is_ending,

@@ -178,6 +178,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     archive: ArchiveReport | None = None
     #: Replicas: the latest differences between the replicas. Reports to the registries leave this field empty.
     divergences: tuple[Divergence, ...] = ()
+    #: Replicas: the last jumps of wall time that they have seen as the leader, within the last day; as texts.
+    clock_jumps: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

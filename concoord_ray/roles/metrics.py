@@ -87,6 +87,7 @@ class EventKind(str, enum.Enum):
     QUARANTINE = "quarantine"
     TIMER_ERROR = "timer error"
     SLOW_METHOD = "slow method"
+    CLOCK_JUMP = "clock jump"
 
 
 event_logger = logging.getLogger("concoord_ray.events")

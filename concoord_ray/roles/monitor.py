@@ -12,6 +12,7 @@ import msgspec
 
 from concoord_ray.paxos.messages import Member, View, position_of
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.clocks import SKEW_NS, jump_text, time_text
 from concoord_ray.protocol.commands import (
     REFUSED,
     Call,
@@ -35,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 #: The maximum number of commands that are listed in the debug message about one slot.
 _NAMED_COMMANDS = 8
+#: The status names at most this many jumps of the clock, each for this long.
+_NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
 _decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
@@ -60,6 +63,16 @@ class ReplicaMonitor:
         self._last_leader: Member | None = None
         #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
         self._leads = False
+        #: The last known wall time minus ensemble time, and whether this replica has seen a leader keep ensemble time.
+        self._offset_ns: int | None = None
+        self._has_kept_time = False
+        #: The last jumps of wall time: when each was noticed, by the monotonic clock, and its description.
+        self._jumps: tuple[tuple[float, str], ...] = ()
+
+    @property
+    def clock_jumps(self) -> tuple[str, ...]:
+        """The descriptions of the recent jumps of wall time that this replica has seen as the leader."""
+        return tuple(text for _, text in self._jumps)
 
     def sent(self, messages: list[ToClient]) -> None:
         """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
@@ -79,6 +92,8 @@ class ReplicaMonitor:
         is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
         if not self._leads or applied.next_slot <= service.replica.leader.adopted_below:
+            if is_stamped:
+                self._offset_ns = applied.wall_ns - applied.time_ns
             return
         observed = self._meter.observed
         if is_stamped:
@@ -91,6 +106,25 @@ class ReplicaMonitor:
             self._expired(expiry)
         if applied.timer_errors:
             self._timers_raised(applied)
+
+    def check_clock(self, service: Service, now_s: float, wall_ns: int) -> None:
+        """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
+
+        The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
+        """
+        replica = service.replica
+        if self._jumps and now_s - self._jumps[0][0] > _JUMP_NOTED_S:
+            self._jumps = self._jumps[1:]
+        if not replica.is_leader or service.applied_slot < replica.leader.adopted_below:
+            self._has_kept_time |= replica.election.leader not in (None, replica.me)
+            return
+        offset_ns = wall_ns - service.now_ns(now_s)
+        jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
+        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
+            text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
+            self._jumps = (*self._jumps, (now_s, text))[-_NOTED_JUMPS:]
+            log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
+        self._offset_ns, self._has_kept_time = offset_ns, True
 
     def sampled(self, slow_log: SlowLog) -> None:
         """Count the executor's busy time since the last call, and log the methods that were found to be slow."""

@@ -224,7 +224,7 @@ class ReplicaRole(ParticipantOwner):
             else:
                 logger.warning("%s: %s is not a message for a replica", self.participant.me, type(message).__name__)
         if service.flushes_at_once():
-            service.flush(now_s, time.time_ns())
+            service.flush(time.monotonic(), time.time_ns())
         self._perform()
 
     @override
@@ -270,8 +270,10 @@ class ReplicaRole(ParticipantOwner):
             service.stall.slot = supervisor.stuck_slot
             service.held_up(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
-            service.propose_verdicts(now_s, time.time_ns())
-            service.flush(now_s, time.time_ns())
+            # Both clocks are read at one moment, or a slow tick would look like a jump of the wall clock.
+            service.propose_verdicts(time.monotonic(), time.time_ns())
+            service.flush(time.monotonic(), time.time_ns())
+            self._monitor.check_clock(service, time.monotonic(), time.time_ns())
             self._perform()
             self._wake_for_alarm(service)
         if self._archiver is not None:
@@ -306,6 +308,7 @@ class ReplicaRole(ParticipantOwner):
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
             divergences=tuple(service.state.divergences),
+            clock_jumps=self._monitor.clock_jumps,
         )
 
     def _aim(self, view: View) -> None:

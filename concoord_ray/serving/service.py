@@ -462,7 +462,7 @@ class Service:
         deadline_ns = self._next_deadline_ns
         if deadline_ns is None or deadline_ns <= self._stamped_ns or not self._standing[0]:
             return None
-        return (deadline_ns - self._now_ns(now_s)) / 1e9
+        return (deadline_ns - self.now_ns(now_s)) / 1e9
 
     def end(self, now_s: float) -> None:
         """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
@@ -539,7 +539,7 @@ class Service:
     def executed(self, applied: Applied, now_s: float) -> None:
         """Handle the executor's results for some slots."""
         self.applied_slot = self.replica.truncation.applied_slot = applied.next_slot
-        if applied.time_ns > self._now_ns(now_s):
+        if applied.time_ns > self.now_ns(now_s):
             self._time_ns, self._time_at_s = applied.time_ns, now_s
         if self.readings.early:
             self.readings.applied(applied.next_slot)
@@ -593,7 +593,7 @@ class Service:
         if now_s - self._ticked_at_s > self._config.election_timeout_s:
             self._restart_leases(now_s)  # This process paused; the clients were not silent.
         self._ticked_at_s = now_s
-        self.replica.time_ns = self._now_ns(now_s)
+        self.replica.time_ns = self.now_ns(now_s)
         self.replica.tick(now_s)
         self.state.tick(now_s)
         self.stall.tick(now_s)
@@ -614,7 +614,7 @@ class Service:
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self._now_ns(now_s) and self._may_stamp():
+        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self.now_ns(now_s) and self._may_stamp():
             self._propose((), now_s, wall_ns)
         if self.stall.slot is not None and self.stall.needs_slot and self._may_stamp():
             self._propose((), now_s, wall_ns)
@@ -688,7 +688,7 @@ class Service:
         verdicts: tuple[Verdict, ...] = (),
         compares: bool = False,
     ) -> None:
-        self._stamped_ns = self._now_ns(now_s)
+        self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = self._last_token, applied - self._checked_slot, raised
         rules = EDITION, self._entropy(ENTROPY_BYTES), compares
@@ -697,7 +697,7 @@ class Service:
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
 
-    def _now_ns(self, now_s: float) -> int:
+    def now_ns(self, now_s: float) -> int:
         """Return ensemble time: the last known value, advanced at this process's monotonic rate."""
         since_s = now_s - self._time_at_s
         return self._time_ns + floor(since_s * 1e9) if since_s > 0.0 else self._time_ns

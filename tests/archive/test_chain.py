@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ from msgspec.structs import replace
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
+from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import Batch, encode_message
@@ -30,14 +33,17 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
     """Thirty links. Link n is written at second n, with slot n - 2 from just before. Every tenth has a snapshot."""
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
     made = Chain(f"file://{tmp_path}", "default")
-    last = made.append(ChainLink(1, LinkKind.CLAIM, RUN, SECOND, SECOND, 0), None).link
+    claim = ChainLink(1, LinkKind.CLAIM, RUN, SECOND, SECOND, 0, age_s=1)
+    last = made.append(claim.with_readings([ClockReading(0, SECOND)]), None).link
     for number in range(2, 31):
         now_ns, snapshot = number * SECOND, last.snapshot
         if number % 10 == 0:
             snapshot = SnapshotRef(number, last.next_slot, RUN.run_id, len(snapshot_at(last.next_slot)), now_ns)
             made.upload(snapshot, snapshot_at(last.next_slot), "e")
-        segment = Segment("e", last.next_slot, (encode_message(Batch(0, now_ns - SECOND // 2, ())),))
-        link = ChainLink(number, LinkKind.LOG, RUN, now_ns, now_ns, segment.next_slot, snapshot)
+        segment = Segment("e", last.next_slot, (encode_message(Batch(*[now_ns - SECOND // 2] * 2, ())),))
+        link = replace(last.following(LinkKind.LOG, RUN, now_ns), next_slot=segment.next_slot, snapshot=snapshot)
+        readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, now_ns)]
+        link = replace(link, age_s=number).with_readings(readings)
         last = made.append(link, last, segment).link
     return made
 
@@ -62,7 +68,7 @@ def test_a_restore_reads_only_the_links_after_the_snapshot(chain: Chain) -> None
 
 @pytest.mark.parametrize(("second", "slots"), [(1, 0), (1.6, 1), (9.4, 8), (9.6, 9), (20, 19), (99, 29)])
 def test_a_restore_ends_at_the_given_time(chain: Chain, second: float, slots: int) -> None:
-    assert chain.state_at(int(second * SECOND))[1].next_slot == slots
+    assert state_at(chain, int(second * SECOND)).next_slot == slots
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
@@ -76,7 +82,7 @@ def test_a_damaged_or_missing_piece_is_named(chain: Chain, piece: str, is_missin
         path.unlink()
     with pytest.raises(StorageCorrupt, match=str(path)):
         chain.state(last)
-    assert chain.state_at(18 * SECOND)[1].next_slot == 17
+    assert state_at(chain, 18 * SECOND).next_slot == 17
 
 
 def test_snapshots_without_links_are_not_an_empty_archive(chain: Chain) -> None:
@@ -86,29 +92,32 @@ def test_snapshots_without_links_are_not_an_empty_archive(chain: Chain) -> None:
 
 
 def test_retention_keeps_what_its_oldest_time_needs(chain: Chain) -> None:
-    chain.prune(chain.read(30), 25 * SECOND)
+    chain.prune(chain.read(30), 5.0)
     assert (chain.find(19), list(chain.snapshot_keys().values())) == (None, [20, 30])
     assert chain.oldest(chain.read(30)).number == 20
-    assert chain.state_at(25 * SECOND)[1].next_slot == 24
+    assert state_at(chain, 25 * SECOND).next_slot == 24
     with pytest.raises(ConfigurationError, match="begins at 1970-01-01T00:00:20"):
-        chain.state_at(19 * SECOND)
-    chain.prune(chain.read(30), 1000 * SECOND)
+        state_at(chain, 19 * SECOND)
+    chain.prune(chain.read(30), 0.0)
     assert chain.state(chain.end().link).next_slot == 29
 
 
 def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) -> None:
     paused = chain.read(12)
     assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
-    chain.prune(chain.read(31), 2**62)
+    chain.prune(chain.read(31), 0.0)
     assert chain.append(replace(paused, number=13), paused).link.owner == OTHER
     assert not chain.claim(RUN, None)
 
 
 @pytest.mark.parametrize("is_claimed", [False, True])
-def test_a_deleted_archive_belongs_to_the_run_that_writes_first(chain: Chain, is_claimed: bool) -> None:
+def test_a_deleted_archive_belongs_to_the_run_that_writes_first(
+    chain: Chain, is_claimed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     last = chain.end().link
     chain.bucket.delete([*map(key_of, range(1, 31)), *chain.snapshot_keys()])
     if is_claimed:
+        monkeypatch.setattr(time, "time_ns", lambda: 1)  # The other run's clock is behind.
         assert chain.claim(OTHER, None)
     end = chain.append(replace(last, number=31), last)
     assert end.link.owner == chain.end().link.owner == (OTHER if is_claimed else RUN)
@@ -140,12 +149,10 @@ def test_a_store_without_put_if_absent_is_refused(chain: Chain, monkeypatch: pyt
         chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
 
 
-@pytest.mark.parametrize(
-    ("age_s", "watched_s", "is_stale"),
-    [(29, 29, False), (-99, 30, True), (100, 10, False), (100, 15, True), (300, 0, True)],
-)
-def test_a_difference_between_clocks_does_not_make_a_link_stale(age_s: int, watched_s: int, is_stale: bool) -> None:
-    assert ChainLink(1, LinkKind.LOG, RUN, 0, 0, 0).is_stale(watched_s, age_s * SECOND) == is_stale
+@pytest.mark.parametrize("wall_ns", [0, 2**62])
+def test_a_link_is_stale_only_after_a_silence_whatever_time_it_has(wall_ns: int) -> None:
+    link = ChainLink(1, LinkKind.LOG, RUN, wall_ns, wall_ns, 0)
+    assert (link.is_stale(29), link.is_stale(30)) == (False, True)
 
 
 def test_links_keep_only_settings_that_are_numbers() -> None:

@@ -17,6 +17,7 @@ from concoord_ray.archive import writer
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind
+from concoord_ray.archive.moments import state_at
 from concoord_ray.cluster.members import await_archive
 from concoord_ray.cluster.ownership import await_vacancy, best_report, members_answer
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
@@ -87,7 +88,7 @@ def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(arch
     archived.add(5)
     archived.flush()
     assert archived.count() == 25
-    assert archived.count_in(archived.chain.state_at(between_ns)[1]) == 20
+    assert archived.count_in(state_at(archived.chain, between_ns)) == 20
     secret = archived.ensemble.boot(Role.CLIENT, 0).secret
     with archived.ensemble.paused():
         assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
@@ -110,7 +111,7 @@ def test_calls_go_on_in_an_outage_with_a_bounded_log_and_the_gap_is_named(archiv
     assert archived.count() == 1200
     archived.await_report(lambda report: report.lag_s == 0 and not report.error)
     with pytest.raises(ConcoordError, match="has a gap from"):
-        archived.chain.state_at(within_ns)
+        state_at(archived.chain, within_ns)
 
 
 def test_attempts_in_an_outage_carry_little_of_the_log(archived: Archived) -> None:

@@ -56,6 +56,33 @@ def test_a_failover_is_one_warning_and_a_start_is_none(caplog: pytest.LogCapture
     assert cluster.meter().counts[metrics.ELECTIONS, ""] == 1
 
 
+def check_clocks(cluster: Monitored, seconds: float = 0.1) -> None:
+    cluster.run(seconds)
+    for node, monitor in cluster.monitors.items():
+        monitor.check_clock(node.service, cluster.now_s, round((cluster.now_s + node.wall_ahead_s) * 1e9))
+
+
+def test_a_jump_of_the_leaders_clock_is_one_warning_each_way(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Monitored()
+    for cluster.leader.wall_ahead_s in (0.0, 0.5, 0.0, 86_400.0, 86_400.0, 0.0, 0.0):
+        check_clocks(cluster)
+    jumps = cluster.monitors[cluster.leader].clock_jumps
+    assert [each.partition(" to ")[0] for each in jumps] == ["ahead by 86,400.0 s", "back by 86,400.0 s"]
+    assert warnings(caplog) == [f"clock jump: {each}" for each in jumps]
+
+
+@pytest.mark.parametrize(("behind_s", "jumps"), [(0.2, []), (60.0, ["back by 60"]), (-60.0, ["ahead by 60"])])
+def test_a_new_leader_with_another_clock_is_a_jump(behind_s: float, jumps: list[str]) -> None:
+    cluster = Monitored()
+    cluster.run(61.0)  # Wall time is never negative.
+    cluster.leader.wall_ahead_s = behind_s
+    cluster.client().create(Lock)
+    check_clocks(cluster)
+    cluster.kill(0)
+    check_clocks(cluster, 1.0)
+    assert [each.partition(".")[0] for each in cluster.monitors[cluster.leader].clock_jumps] == jumps
+
+
 def test_a_view_change_is_one_warning_and_no_election(caplog: pytest.LogCaptureFixture) -> None:
     cluster = Monitored()
     cluster.client().submit(Resize(3, 2))

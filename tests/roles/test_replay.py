@@ -83,7 +83,7 @@ def test_a_snapshot_and_overlapping_segments_are_replayed_up_to_a_time(log: Reco
     segments = [Segment("here", 0, tuple(log.values[:5])), Segment("here", 4, tuple(log.values[4:]))]
     saved = saved.extended(segments, "a test")
     assert saved.next_slot == len(log.values)
-    assert after_replay(client, saved.until(log.time_ns - 2 * SECOND_NS)).call(tally, "add") == 5
+    assert after_replay(client, saved.below(saved.next_slot - 2)).call(tally, "add") == 5
 
 
 @pytest.mark.parametrize(
@@ -118,8 +118,7 @@ def test_a_verdict_beyond_the_time_to_stop_at_still_skips_its_call(log: Recorded
     client.call(tally, "add")
     verdict = Verdict((tally,), "Tally.add", "hung", slot=len(log.values) - 1, entry=0)
     log.values.append(encode_message(replace(decode_batch(log.values[-1]), entries=(), verdicts=(verdict,))))
-    log.values[-1] = encode_message(replace(decode_batch(log.values[-1]), wall_ns=log.time_ns + 1))
-    client = after_replay(client, log.saved().until(log.time_ns))
+    client = after_replay(client, log.saved().below(len(log.values) - 1))
     client.ask(Resume(tally))
     assert client.call(tally, "add") == 2
 

@@ -248,7 +248,7 @@ class ArchivedStack(FullStack):
             if (newest := self._chain.last() or last).number != last.number:
                 last, since_s = newest, self._rival.time()
             is_released = last.kind is LinkKind.RELEASE
-            if not is_released and not last.is_stale(self._rival.time() - since_s, self._wall_ns()):
+            if not is_released and not last.is_stale(self._rival.time() - since_s):
                 continue
             ensemble = ENSEMBLE if is_released else _RIVAL
             seed = encode_header(SnapshotHeader(ensemble, last.next_slot))
@@ -265,14 +265,11 @@ class ArchivedStack(FullStack):
         """Do at once what takes the rival a week: it has a newer snapshot, and retention deletes even its claim."""
         if self._archive_rng.random() < 0.7:
             assert self._chain.claim(replace(run, ensemble="recovered"), self.objects.chain[-1], (), seed)
-        self._chain.prune(self.objects.chain[-1], self._wall_ns())
+        self._chain.prune(self.objects.chain[-1], 0.0)
 
     def _check_claim(self, restored: ChainLink) -> None:
         if self.objects.chain[-2].number != restored.number:
             raise Broken(OneOwner(), f"the rival has restored link {restored.number}, and claims after a later one")
-
-    def _wall_ns(self) -> int:
-        return int(self._rival.host.clock.wall() * 1e9)
 
     # The end.
 

@@ -1,14 +1,20 @@
-"""Known mistakes in writing an archive, and in ending a run. ``mutants`` says how they are used."""
+"""Known mistakes in writing an archive, in ending a run, and with wall time. ``mutants`` says how they are used."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import PropertyMock, patch
+
+from msgspec.structs import replace
 
 from concoord_ray.archive import writer
 from concoord_ray.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.archive.link import ChainLink
+from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.archive.writer import ChainWriter
+from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.serving.service import Service
@@ -16,6 +22,7 @@ from tests.sim.mutants import Mutant, replacing
 from tests.sim.scenario import Kind
 
 _append, _enter, _taken = Chain.append, Replica._enter, ChainWriter.taken
+_apply_batch, _prune = StateMachine.apply_batch, Chain.prune
 
 
 def _trusts_its_put(self: Chain, link: ChainLink, *more: Any) -> ChainEnd:
@@ -40,8 +47,8 @@ def _names_before_the_upload(self: ChainWriter, *arguments: Any) -> Any:
     return named
 
 
-def _prunes_by_age_alone(self: Chain, last: ChainLink, wall_ns: float) -> None:
-    if (kept := self._search(self._first_number(), last.number, lambda link: link.as_of_ns <= wall_ns)) is not None:
+def _prunes_by_age_alone(self: Chain, last: ChainLink, retention_s: float) -> None:
+    if kept := self.search(self.first_number(), last.number, lambda link: link.age_s <= last.age_s - retention_s):
         self.bucket.delete([key_of(number) for number in range(1, kept.number)])
 
 
@@ -57,6 +64,22 @@ def _stops_alone(self: Service, now_s: float) -> None:
 
 def _keeps_the_whole_log(self: ChainWriter, _: Any) -> int:
     return 0 if self.last is None else self.last.next_slot
+
+
+def _keeps_the_highest_wall_time(self: StateMachine, *arguments: Any) -> None:
+    highest_ns = self.state.wall_ns
+    _apply_batch(self, *arguments)
+    self.state.wall_ns = max(self.state.wall_ns, highest_ns)
+
+
+def _sees_no_jump(before: Sequence[Stretch], link: int, readings: Sequence[ClockReading], **_: Any) -> Any:
+    stretches = continued(before, link, readings)
+    return tuple(replace(first, end_ns=max(each.end_ns for each in stretches)) for first in stretches[:1])
+
+
+def _prunes_by_wall_time(self: Chain, last: ChainLink, retention_s: float) -> None:
+    old = self.search(self.first_number(), last.number, lambda link: link.wall_ns <= last.wall_ns - retention_s * 1e9)
+    _prune(self, last, retention_s if old is None else last.age_s - old.age_s)
 
 
 def _mutant(name: str, mistake: Any, invariants: str, seeds: int, first_seed: int = 0) -> Mutant:
@@ -105,4 +128,22 @@ ARCHIVE = (
         "Liveness",
         100,
     ),
+)
+
+CLOCKS = tuple(
+    Mutant(name, Kind.CLOCKS, mistake, frozenset({invariant}), 20)
+    for name, mistake, invariant in (
+        (
+            "now() is the highest wall time so far",
+            replacing(StateMachine, "apply_batch", _keeps_the_highest_wall_time),
+            "TimeFollowsTheClocks",
+        ),
+        ("items expire by wall time", replacing(Calls, "expiry_time_ns", Calls.wall_ns), "ItemsExpireOnTime"),
+        (
+            "the archive keeps the highest wall time",
+            lambda: patch("concoord_ray.archive.link.continued", _sees_no_jump),
+            "RestoresAreOfTheirMoment",
+        ),
+        ("retention goes by wall time", replacing(Chain, "prune", _prunes_by_wall_time), "RetentionIsADuration"),
+    )
 )

@@ -124,6 +124,8 @@ class LocalClock:
         self._base_local_ns = scheduler.now_ns
         self._base_true_ns = scheduler.now_ns
         self._wall_offset_ns = to_ns(wall_offset_s)
+        #: How often the wall clock was set.
+        self.wall_steps = 0
         self._timers: dict[int, LocalTimer] = {}
 
     @property
@@ -152,6 +154,7 @@ class LocalClock:
     def step_wall(self, by_s: float) -> None:
         """Set the wall clock ahead or back, as an operator or NTP does. Timers do not notice."""
         self._wall_offset_ns += to_ns(by_s)
+        self.wall_steps += 1
 
     def drift(self, ppm: int) -> None:
         """From now on gain ``ppm`` microseconds per second (lose them, if negative)."""

@@ -42,6 +42,8 @@ class FaultKind(Enum):
     MOVE = "move"
     #: A replica's executor alone is stopped.
     STALL = "stall"
+    #: A wall clock is far off, and then right again.
+    WRONG_WALL = "wrong_wall"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +69,7 @@ class FaultProfile:
     resize: float = 0.0
     move: float = 0.0
     stall: float = 0.0
+    wrong_wall: float = 0.0
     max_jump_s: float = 30.0
     max_drift_ppm: int = 100_000
 
@@ -184,12 +187,14 @@ def _draw(
         return tuple(rng.sample(list(hosts), rng.randint(1, max(1, len(hosts) // 2)))), 0.0
     if kind is FaultKind.CLOG:
         return tuple(rng.sample(list(hosts), min(2, len(hosts)))), 0.0
-    strikes_partner = partners and (kind is FaultKind.STALL or rng.random() < 1 / 3)
+    strikes_partner = partners and (kind in (FaultKind.STALL, FaultKind.WRONG_WALL) or rng.random() < 1 / 3)
     victims = rng.choice(partners)[:1] if strikes_partner else (rng.choice(list(hosts)),)
     if kind is FaultKind.CLOCK_JUMP:
         return victims, round(rng.uniform(0, profile.max_jump_s), 6)
     if kind is FaultKind.WALL_STEP:
         return victims, round(rng.uniform(-profile.max_jump_s, profile.max_jump_s), 6)
+    if kind is FaultKind.WRONG_WALL:
+        return victims, rng.choice((-1, 1)) * rng.randint(600, 200_000)
     if kind is FaultKind.CLOCK_DRIFT:
         return victims, rng.randint(-profile.max_drift_ppm, profile.max_drift_ppm)
     return victims, 0.0
@@ -263,9 +268,9 @@ class Nemesis:
         if fault.kind is FaultKind.CLOCK_JUMP:
             host.clock.jump(fault.amount)
             return _nothing
-        if fault.kind is FaultKind.WALL_STEP:
+        if fault.kind in (FaultKind.WALL_STEP, FaultKind.WRONG_WALL):
             host.clock.step_wall(fault.amount)
-            return _nothing
+            return _nothing if fault.kind is FaultKind.WALL_STEP else lambda: host.clock.step_wall(-fault.amount)
         host.clock.drift(int(fault.amount))
         return lambda: host.clock.drift(host.clock.own_drift_ppm)
 

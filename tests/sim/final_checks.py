@@ -6,6 +6,7 @@ from collections import Counter as Tally
 from collections.abc import Mapping
 from itertools import pairwise
 
+from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.reports import Inspection
 from tests.sim import models
 from tests.sim.history import Operation, Raised
@@ -63,9 +64,27 @@ class NoStaleTime:
     """A read of the clock never returns a time from before the read began, even if nothing is written."""
 
     def check(self, record: Record) -> None:
-        for told_ns, lowest_ns, operation in record.times:
+        for told_ns, lowest_ns, _, operation in record.times:
             if told_ns < lowest_ns:
                 raise Broken(self, f"{operation} returned {told_ns} when no replica's clock was before {lowest_ns}")
+
+
+class TimeFollowsTheClocks:
+    """The wall time is never more than ``SKEW_NS`` ahead of all replicas' clocks, whatever they have shown before."""
+
+    def check(self, record: Record) -> None:
+        for told_ns, _, highest_ns, operation in record.times:
+            if told_ns > highest_ns + SKEW_NS:
+                raise Broken(self, f"{operation} returned {told_ns} when no replica's clock was after {highest_ns}")
+
+
+class ItemsExpireOnTime:
+    """An item of a ``Map`` is there exactly until ensemble time has advanced by its ``ttl``."""
+
+    def check(self, operations: list[Operation]) -> None:
+        for each in operations:
+            if each.object == "expiring" and isinstance(each.result, tuple) and each.result[0] != each.result[1]:
+                raise Broken(self, f"{each.process} found the items {each.result[0]}, not {each.result[1]}")
 
 
 class MutualExclusion:

@@ -22,6 +22,7 @@ from concoord_ray.roles import participant
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
+from tests.sim.expiry_workload import ExpiryScripts
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
@@ -33,7 +34,7 @@ from tests.sim.stalls import stall
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.work_queue_workload import WorkScripts
-from tests.sim.workload import Record, Scripts, Thread
+from tests.sim.workload import Record, Scripts, Thread, Walls
 
 #: The share of the writes to a journal that fail during the storm.
 _FULL_DISK_PROBABILITY = 0.005
@@ -241,9 +242,10 @@ class FullStack(Cluster[Life]):
 
     # Clients.
 
-    def lowest_wall_ns(self) -> int:
-        """Return the lowest wall clock, also of a replica that Ray believes to be dead: it may still lead."""
-        return min(int(host.clock.wall() * 1e9) for host in (*self.replica_hosts, self._elsewhere))
+    def walls(self) -> Walls:
+        """Read the replicas' wall clocks, also that of one that Ray believes to be dead: it may still lead."""
+        shown_ns = [int(host.clock.wall() * 1e9) for host in (*self.replica_hosts, self._elsewhere)]
+        return Walls(min(shown_ns), max(shown_ns), sum(host.clock.wall_steps for host in self.hosts()))
 
     def audit(self) -> None:
         """Start a thread that reads the final state."""
@@ -287,6 +289,7 @@ class FullStack(Cluster[Life]):
             Kind.FLAKY: FlakyScripts,
             Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
+            Kind.CLOCKS: ExpiryScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

@@ -331,8 +331,7 @@ class Clock:
 
     def hopeless(self, operations: Sequence[Operation]) -> Hopeless:
         return lambda state, operation: (
-            operation.result is not UNKNOWN
-            and any(told < now for told, now in zip(operation.result, state, strict=True))
+            operation.result is not UNKNOWN and (operation.result[0] < state[0] or operation.result[2] < state[2])
         )
 
 

@@ -16,6 +16,7 @@ from tests.sim.final_checks import (
     BarrierRoundsAreComplete,
     EveryJobIsDoneOnce,
     EveryKeyCountsOnce,
+    ItemsExpireOnTime,
     Linearizable,
     MutualExclusion,
     NoFailureWithoutFaults,
@@ -23,13 +24,16 @@ from tests.sim.final_checks import (
     NoStaleTime,
     NothingIsLeftHeld,
     OnlyTheBugIsQuarantined,
+    TimeFollowsTheClocks,
     UnpicklableIsQuarantined,
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
 from tests.sim.protocol import ProtocolOnly
 from tests.sim.scenario import Kind, Scenario, draw
+from tests.sim.wrong_clocks import WrongClocksStack
 
+_STACKS = {Kind.ARCHIVE: ArchivedStack, Kind.CLOCKS: WrongClocksStack}
 _SLICE_S = 0.1
 
 
@@ -62,7 +66,7 @@ class Liveness:
 def run(seed: int, kind: Kind, *, plan: Plan | None = None, full_trace: bool = False, tail_lines: int = 40) -> Outcome:
     """Simulate one seed, and judge it."""
     scenario = draw(seed, kind)
-    stack = ArchivedStack if kind is Kind.ARCHIVE else FullStack if kind.has_clients else ProtocolOnly
+    stack = _STACKS.get(kind) or (FullStack if kind.has_clients else ProtocolOnly)
     cluster: FullStack | ProtocolOnly = stack(scenario, full_trace=full_trace)
     hosts = [host.name for host in cluster.hosts()]
     if plan is None:
@@ -156,6 +160,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     UnpicklableIsQuarantined().check(operations)
     outcome.counts["verdicts"] = len(cluster.watch.verdicts)
     NoStaleTime().check(record)
+    TimeFollowsTheClocks().check(record)
+    ItemsExpireOnTime().check(operations)
     linearizable = Linearizable()
     linearizable.check(operations)
     outcome.counts["undecided"] = linearizable.undecided.total()

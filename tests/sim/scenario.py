@@ -52,6 +52,8 @@ class Kind(Enum):
     STALLS = "stalls"
     #: FULL with an archive whose bucket fails, and with runs that end in order or are taken over.
     ARCHIVE = "archive"
+    #: FULL with an archive, and with wall clocks that are wrong for a while, by up to days in either direction.
+    CLOCKS = "clocks"
 
     @property
     def has_clients(self) -> bool:
@@ -141,6 +143,10 @@ def draw(seed: int, kind: Kind) -> Scenario:
         return replace(scenario, faults=replace(faults, stall=6.0))
     if kind is Kind.ARCHIVE:
         return _with_archive(scenario, rng)
+    if kind is Kind.CLOCKS:  # No other fault touches the clocks, so that the checks know the right time.
+        config = msgspec.structs.replace(scenario.config, archive="s3://simulated", archive_retention_s=1000.0)
+        faults = replace(scenario.faults, clock_jump=0.0, clock_drift=0.0, wall_step=0.0, wrong_wall=4.0)
+        return replace(scenario, config=msgspec.structs.replace(config, archive_takeover_s=0.9), faults=faults)
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
     return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario

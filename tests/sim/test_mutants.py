@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.archive_mutants import ARCHIVE
+from tests.sim.archive_mutants import ARCHIVE, CLOCKS
 from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import COMPARISONS, GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
@@ -32,6 +32,7 @@ MUTANTS = (
     *STALLS,
     *LARGE_VALUES,
     *ARCHIVE,
+    *CLOCKS,
 )
 
 

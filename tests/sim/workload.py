@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Container, Generator
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, Protocol, Union
+from typing import Any, NamedTuple, Protocol, Union
 
 from msgspec.structs import replace
 
@@ -128,9 +128,9 @@ class Record:
 
     history: History = field(default_factory=History)
     acquisitions: dict[str, Acquisition] = field(default_factory=dict)
-    #: Wall times from the ensemble, each with the lowest of any replica's clock when it was requested, and the
-    #: operation.
-    times: list[tuple[int, int, str]] = field(default_factory=list)
+    #: Wall times from the ensemble, each with the lowest replica's clock at the call, the highest at the answer,
+    #: and the operation. Calls during which a clock was set are left out.
+    times: list[tuple[int, int, int, str]] = field(default_factory=list)
     #: The flags of each object's methods.
     methods: dict[int, dict[str, int]] = field(default_factory=dict)
     calls: int = 0
@@ -152,6 +152,14 @@ class Record:
         return [*self.history.operations(), *taken_back]
 
 
+class Walls(NamedTuple):
+    """The lowest and the highest of the replicas' wall clocks, and how often any clock has been set."""
+
+    lowest_ns: int
+    highest_ns: int
+    steps: int
+
+
 class Environment(Protocol):
     """The run, as seen by its threads."""
 
@@ -162,8 +170,8 @@ class Environment(Protocol):
     def is_winding_down(self) -> bool:
         """Whether threads must finish, and begin nothing new."""
 
-    def lowest_wall_ns(self) -> int:
-        """The lowest of the replicas' wall clocks."""
+    def walls(self) -> Walls:
+        """Read the replicas' wall clocks."""
 
 
 class Thread:
@@ -178,8 +186,8 @@ class Thread:
         self._environment = environment
         self._record = record
         self._script: Script | None = None
-        #: The time of its last request, by the slowest of the replicas' clocks.
-        self._asked_ns = 0
+        #: The replicas' clocks at its last request.
+        self._asked = Walls(0, 0, 0)
 
     def start(self, script: Script) -> None:
         self._script = script
@@ -208,7 +216,7 @@ class Thread:
         record, now_ns = self._record, self._environment.scheduler.now_ns
         record.calls += 1
         number = record.history.invoke(ask.process, ask.object, ask.op, ask.args, now_ns)
-        self._asked_ns = self._environment.lowest_wall_ns()
+        self._asked = self._environment.walls()
         flags = record.flags_of(ask.command)
         call = SimulatedCall(ask.command, ask.readonly, flags, lambda: self._ended(ask, call, number))
         if ask.op == "acquire":
@@ -265,9 +273,9 @@ class Thread:
                 acquisition.grant, acquisition.granted_ns = result, now_ns
             elif ask.op == "release" and acquisition is not None and not isinstance(result, Raised):
                 acquisition.is_released = True
-            elif ask.object == "clock":  # A clock may have been set back since.
-                lowest_ns = min(self._asked_ns, self._environment.lowest_wall_ns())
-                self._record.times.append((result[1], lowest_ns, f"{ask.process} {ask.op}"))
+            elif ask.object == "clock" and (walls := self._environment.walls()).steps == self._asked.steps:
+                bounds = self._asked.lowest_ns, walls.highest_ns
+                self._record.times.append((result[1], *bounds, f"{ask.process} {ask.op}"))
             self._record.history.returned(number, result, now_ns)
         self._go_on(result)
 

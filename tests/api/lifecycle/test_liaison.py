@@ -42,9 +42,10 @@ def with_liaisons(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.fixture
 def guest(cluster: Cluster, with_liaisons: list[str], tmp_path: Path) -> Plan:
-    """A guest whose host has been silent for years."""
+    """A guest whose host is silent, and counts as gone at once."""
     plan = Plan("default", "id", secrets.token_bytes(32), Config(archive=tmp_path.as_uri()), 1)
-    ownership.chain_of(plan).append(ChainLink(1, LinkKind.CLAIM, HOST, 0, 0, 0), None)
+    host = replace(HOST, settings={"archive_takeover_s": 1e-9})
+    ownership.chain_of(plan).append(ChainLink(1, LinkKind.CLAIM, host, 0, 0, 0), None)
     assert records.propose(Run(plan, host=HostRun(HOST.run_id, {})), records.find_record(plan.name))
     return plan
 

@@ -1,0 +1,89 @@
+"""The whole system with an archive, and with wall clocks that are wrong for a while. The checks know the right time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from concoord_ray.archive.chain import key_of
+from concoord_ray.archive.moments import state_at
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.protocol.clocks import SKEW_NS
+from concoord_ray.protocol.commands import decode_outline
+from tests.sim.archive import ArchivedStack
+from tests.sim.invariants import Broken
+from tests.sim.process import Process
+from tests.sim.scenario import Scenario
+
+#: The right wall time at the start. Clocks that are days behind still show a positive time.
+_BEGAN_S = 5_000_000
+_MOMENT_INTERVAL_S = 0.25
+
+
+class RestoresAreOfTheirMoment:
+    """A restore to a moment has every slot that was executed by then and none that was proposed later, or is refused.
+
+    It is not refused as ambiguous if the slots before and after the moment have the right time.
+    """
+
+
+class RetentionIsADuration:
+    """No link is deleted in a run that is shorter than ``archive_retention_s``."""
+
+
+class WrongClocksStack(ArchivedStack):
+    """One run, which neither ends nor is taken over."""
+
+    def __init__(self, scenario: Scenario, *, full_trace: bool = False) -> None:
+        super().__init__(scenario, full_trace=full_trace)
+        self._end_at_s, self._has_rival = None, False
+        #: The right time at which each wall time was read from a clock.
+        self._right_ns: dict[int, int] = {}
+        #: Moments of the storm: the right time, and the slot below which all were executed by then.
+        self._moments: list[tuple[int, int]] = []
+        for host in self.world.hosts.values():
+            host.clock.step_wall(_BEGAN_S)
+            host.clock.wall = partial(self._read, host.clock.wall)  # type: ignore[method-assign]
+        self.scheduler.after(_MOMENT_INTERVAL_S, self._note_moment)
+
+    def _right_now_ns(self) -> int:
+        return _BEGAN_S * 10**9 + self.scheduler.now_ns
+
+    def _read(self, wall: Callable[[], float]) -> float:
+        self._right_ns[int((shown_s := wall()) * 1e9)] = self._right_now_ns()
+        return shown_s
+
+    def _note_moment(self) -> None:
+        applied = (each.replica.truncation.applied_slot for each in self.replicas.values() if each.has_begun)
+        self._moments.append((self._right_now_ns(), max(applied, default=0)))
+        if self.scheduler.now_s < self.scenario.faults.storm_s:
+            self.scheduler.after(_MOMENT_INTERVAL_S, self._note_moment)
+
+    def check_archive(self) -> None:
+        super().check_archive()
+        Process.current = self._rival
+        self._chain.prune(self.objects.chain[-1], self.scenario.config.archive_retention_s)
+        if key_of(1) not in self.objects.content:
+            raise Broken(RetentionIsADuration(), f"link 1 is deleted after {self.scheduler.now_s:.0f} s")
+        decided = sorted(self.watch.slots.decided.items())
+        stamps = [(slot, wall_ns) for slot, value in decided if (wall_ns := decode_outline(value).wall_ns)]
+        for at_ns, applied_slot in self._moments:
+            later = [index for index, (_, wall_ns) in enumerate(stamps) if self._right_ns[wall_ns] > at_ns]
+            if later and later[0]:
+                self._check_moment(at_ns, applied_slot, stamps[later[0] - 1], stamps[later[0]])
+
+    def _check_moment(self, at_ns: int, applied_slot: int, before: tuple[int, int], after: tuple[int, int]) -> None:
+        """``before`` and ``after`` are the slot and the wall time of the two batches around the moment."""
+        checker, counts = RestoresAreOfTheirMoment(), self.watch.counts
+        try:
+            next_slot = state_at(self._chain, at_ns).next_slot
+        except ConfigurationError as error:
+            counts["refused restores"] += 1
+            is_right = all(abs(self._right_ns[wall_ns] - wall_ns) < SKEW_NS for _, wall_ns in (before, after))
+            if is_right and "ambiguous" in str(error):
+                raise Broken(checker, f"the slots around the moment have the right time, but: {error}") from None
+        else:
+            counts["restores"] += 1
+            if not min(applied_slot, before[0] + 1) <= next_slot <= after[0]:
+                text = f"the state at {at_ns} ends before slot {next_slot}, not between {applied_slot} and {after[0]}"
+                raise Broken(checker, text)
