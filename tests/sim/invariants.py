@@ -6,6 +6,7 @@ A breach raises ``Broken``, which ends the run at the very event that caused it.
 from __future__ import annotations
 
 import math
+import pickle
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -436,13 +437,20 @@ class ExactlyOnce:
         if reply.outcome is Outcome.REFUSED or reply.session == 0:
             return
         known = self.replies.setdefault((reply.session, reply.seq), [reply.payload])
-        if known != [reply.payload]:
+        if not _is_among(reply.payload, known):
             raise Broken(self, f"{by} gave another reply to call {(reply.session, reply.seq)} than was given before")
 
     def received(self, key: CallKey, payload: bytes) -> None:
         """Check that a client's result is that of an execution. Entries of session 0 may be executed again."""
-        if key[0] != 0 and self.replies.get(key) != [payload]:
+        if key[0] != 0 and not _is_among(payload, self.replies.get(key, [])):
             raise Broken(self, f"a client received a result for call {key} that no replica has produced")
+
+
+def _is_among(payload: bytes, known: list[bytes]) -> bool:
+    """Compare replies. The pickles of an ``ObjectInfo`` differ after a snapshot, in which strings they share."""
+    if payload in known or not all(b"ObjectInfo" in each for each in (payload, *known)):
+        return payload in known
+    return pickle.loads(payload) in map(pickle.loads, known)
 
 
 class GrantsOnlyToWaiters:

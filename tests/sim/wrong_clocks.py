@@ -21,7 +21,7 @@ _MOMENT_INTERVAL_S = 0.25
 
 
 class RestoresAreOfTheirMoment:
-    """A restore to a moment has every slot that was executed by then and none that was proposed later, or is refused.
+    """A restore to a moment has every slot that was answered by then and none that was proposed later, or is refused.
 
     It is not refused as ambiguous if the slots before and after the moment have the right time.
     """
@@ -39,7 +39,7 @@ class WrongClocksStack(ArchivedStack):
         self._end_at_s, self._has_rival = None, False
         #: The right time at which each wall time was read from a clock.
         self._right_ns: dict[int, int] = {}
-        #: Moments of the storm: the right time, and the slot below which all were executed by then.
+        #: Moments of the storm: the right time, and the slot below which the leader had executed all.
         self._moments: list[tuple[int, int]] = []
         for host in self.world.hosts.values():
             host.clock.step_wall(_BEGAN_S)
@@ -54,7 +54,7 @@ class WrongClocksStack(ArchivedStack):
         return shown_s
 
     def _note_moment(self) -> None:
-        applied = (each.replica.truncation.applied_slot for each in self.replicas.values() if each.has_begun)
+        applied = (each.replica.truncation.applied_slot for each in self.leaders)
         self._moments.append((self._right_now_ns(), max(applied, default=0)))
         if self.scheduler.now_s < self.scenario.faults.storm_s:
             self.scheduler.after(_MOMENT_INTERVAL_S, self._note_moment)
