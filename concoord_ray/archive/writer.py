@@ -154,8 +154,10 @@ class ChainWriter:
         values = tuple([each.value for each in page if each.slot < applied_slot])
         segment = Segment(self._run.ensemble, link.next_slot, values)
         readings += readings_in(segment)
-        if continues and segment.next_slot >= applied_slot >= replica.leader.adopted_below:  # Nothing is missing.
+        if continues and segment.next_slot >= max(applied_slot, replica.leader.next_slot):  # No older stamp is to come.
             readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
+        if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
+            self.may_have_stopped = False  # The chain has a reading of this leader's clocks.
         link = link.with_readings(readings, may_have_stopped=self.may_have_stopped)
         least_bytes = self._config.snapshot_log_bytes
         effort_bytes = sum(map(len, segment.values)) + len(segment.values) * (least_bytes // _SLOTS)
@@ -173,8 +175,6 @@ class ChainWriter:
         """Record the end of the chain, as found by reading it or by an attempt to write a link."""
         self.last, self._is_whole, self._has_failed = last, is_whole, False
         self.has_written |= was_writing and self.successor is None
-        if was_writing and last.as_of_ns == last.wall_ns:  # The link has a reading of the present ensemble time.
-            self.may_have_stopped = False
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
             self.wanted_slot = 0
         self._drop_if_superseded()

@@ -436,21 +436,19 @@ class ExactlyOnce:
     def replied(self, by: Member, reply: Reply) -> None:
         if reply.outcome is Outcome.REFUSED or reply.session == 0:
             return
-        known = self.replies.setdefault((reply.session, reply.seq), [reply.payload])
-        if not _is_among(reply.payload, known):
+        known = self.replies.setdefault((reply.session, reply.seq), [_comparable(reply.payload)])
+        if known != [_comparable(reply.payload)]:
             raise Broken(self, f"{by} gave another reply to call {(reply.session, reply.seq)} than was given before")
 
     def received(self, key: CallKey, payload: bytes) -> None:
         """Check that a client's result is that of an execution. Entries of session 0 may be executed again."""
-        if key[0] != 0 and not _is_among(payload, self.replies.get(key, [])):
+        if key[0] != 0 and self.replies.get(key) != [_comparable(payload)]:
             raise Broken(self, f"a client received a result for call {key} that no replica has produced")
 
 
-def _is_among(payload: bytes, known: list[bytes]) -> bool:
-    """Compare replies. The pickles of an ``ObjectInfo`` differ after a snapshot, in which strings they share."""
-    if payload in known or not all(b"ObjectInfo" in each for each in (payload, *known)):
-        return payload in known
-    return pickle.loads(payload) in map(pickle.loads, known)
+def _comparable(payload: bytes) -> bytes:
+    """Return a reply as it can be compared. After a snapshot, the pickle of an ``ObjectInfo`` shares other strings."""
+    return repr(pickle.loads(payload)).encode() if payload[:1] == b"\x80" and b"ObjectInfo" in payload else payload
 
 
 class GrantsOnlyToWaiters:
@@ -610,7 +608,9 @@ class Watch:
             self.once.replied(by, reply)
             if not self.verdicts:  # A verdict may undo a call that one replica has answered.
                 self.once.check_refusal(by, reply)
-            digest = zlib.crc32(reply.payload, zlib.crc32(repr((reply.session, reply.seq)).encode(), digest))
+            digest = zlib.crc32(
+                _comparable(reply.payload), zlib.crc32(repr((reply.session, reply.seq)).encode(), digest)
+            )
         self.execution.check(by, slot, value, 0 if self.is_flaky else zlib.crc32(repr(state).encode(), digest))
 
 
