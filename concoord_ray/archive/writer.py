@@ -73,7 +73,8 @@ class ChainWriter:
         self._counted = (0, 0, 0)
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
         self._born_at_s: float | None = None
-        #: Whether this replica has seen no leader keep ensemble time yet. All replicas may then have been stopped.
+        #: Whether all replicas may have been stopped since the chain's last reading of the clocks. It is True until
+        #: this process has seen a leader write one.
         self.may_have_stopped = True
 
     # Ownership.

@@ -80,7 +80,7 @@ class Archiver:
             others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
             if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
                 self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)
-            writer.may_have_stopped &= replica.election.leader in (None, replica.me)
+                writer.may_have_stopped &= not (leader.archive and leader.archive.is_working)
             self.report = None
         else:
             if _LOG not in self._tasks and writer.may_look(now_s):

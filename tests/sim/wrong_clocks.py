@@ -7,9 +7,10 @@ from functools import partial
 
 from concoord_ray.archive.chain import key_of
 from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import decode_outline
+from concoord_ray.protocol.segments import Segment
 from tests.sim.archive import ArchivedStack
 from tests.sim.invariants import Broken
 from tests.sim.process import Process
@@ -23,7 +24,8 @@ _MOMENT_INTERVAL_S = 0.25
 class RestoresAreOfTheirMoment:
     """A restore to a moment has every slot that was answered by then and none that was proposed later, or is refused.
 
-    It is not refused as ambiguous if the slots before and after the moment have the right time.
+    It is not refused as ambiguous if the slots before and after the moment have the right time, unless ensemble
+    time has stood still between them.
     """
 
 
@@ -66,24 +68,24 @@ class WrongClocksStack(ArchivedStack):
         if key_of(1) not in self.objects.content:
             raise Broken(RetentionIsADuration(), f"link 1 is deleted after {self.scheduler.now_s:.0f} s")
         decided = sorted(self.watch.slots.decided.items())
-        stamps = [(slot, wall_ns) for slot, value in decided if (wall_ns := decode_outline(value).wall_ns)]
+        stamps = [each for slot, value in decided for each in readings_in(Segment("", slot, (value,)))]
         for at_ns, applied_slot in self._moments:
-            later = [index for index, (_, wall_ns) in enumerate(stamps) if self._right_ns[wall_ns] > at_ns]
+            later = [index for index, each in enumerate(stamps) if self._right_ns[each.wall_ns] > at_ns]
             if later and later[0]:
                 self._check_moment(at_ns, applied_slot, stamps[later[0] - 1], stamps[later[0]])
 
-    def _check_moment(self, at_ns: int, applied_slot: int, before: tuple[int, int], after: tuple[int, int]) -> None:
-        """``before`` and ``after`` are the slot and the wall time of the two batches around the moment."""
+    def _check_moment(self, at_ns: int, applied_slot: int, before: ClockReading, after: ClockReading) -> None:
+        """``before`` and ``after`` are the stamps of the two batches around the moment."""
         checker, counts = RestoresAreOfTheirMoment(), self.watch.counts
         try:
             next_slot = state_at(self._chain, at_ns).next_slot
         except ConfigurationError as error:
             counts["refused restores"] += 1
-            is_right = all(abs(self._right_ns[wall_ns] - wall_ns) < SKEW_NS for _, wall_ns in (before, after))
-            if is_right and "ambiguous" in str(error):
+            is_right = all(abs(self._right_ns[each.wall_ns] - each.wall_ns) < SKEW_NS for each in (before, after))
+            uncounted_ns = after.wall_ns - before.wall_ns - (after.time_ns or 0) + (before.time_ns or 0)
+            if is_right and uncounted_ns < SKEW_NS / 2 and "ambiguous" in str(error):
                 raise Broken(checker, f"the slots around the moment have the right time, but: {error}") from None
         else:
             counts["restores"] += 1
-            if not min(applied_slot, before[0] + 1) <= next_slot <= after[0]:
-                text = f"the state at {at_ns} ends before slot {next_slot}, not between {applied_slot} and {after[0]}"
-                raise Broken(checker, text)
+            if not min(applied_slot, before.next_slot + 1) <= next_slot <= after.next_slot:
+                raise Broken(checker, f"the state at {at_ns} has {next_slot} slots, between {before} and {after}")
