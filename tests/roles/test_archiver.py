@@ -18,7 +18,7 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind
 from concoord_ray.archive.moments import state_at
-from concoord_ray.cluster.members import await_archive
+from concoord_ray.cluster.members import _clock_notes, await_archive
 from concoord_ray.cluster.ownership import await_vacancy, best_report, members_answer
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.machine.state_machine import StateMachine
@@ -92,6 +92,29 @@ def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(arch
     secret = archived.ensemble.boot(Role.CLIENT, 0).secret
     with archived.ensemble.paused():
         assert not any(secret in path.read_bytes() for path in archived.directory.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize("days", [8, -8])
+def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived: Archived, days: int) -> None:
+    right_ns = time.time_ns
+    archived.add(40)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: right_ns() + days * 86_400 * 10**9)
+        archived.add(1)
+        within_ns = right_ns()
+        archived.flush()
+        archived.add(1)
+    archived.add(38)
+    after_ns = time.time_ns()
+    archived.add(20)
+    archived.flush()
+    assert archived.count_in(state_at(archived.chain, after_ns)) == 80
+    with pytest.raises(ConfigurationError, match="is ambiguous"):
+        state_at(archived.chain, within_ns)
+    until_s = time.monotonic() + PATIENCE_S
+    while "by 691,200.0 s" not in "".join(_clock_notes(archived.ensemble.directory().members)):
+        assert time.monotonic() < until_s
+        time.sleep(0.01)
 
 
 @pytest.mark.parametrize(
