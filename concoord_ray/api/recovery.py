@@ -30,7 +30,7 @@ import ray
 from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, or_default, resume, status
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
-from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
@@ -60,7 +60,6 @@ from concoord_ray.errors import (
     QuorumLost,
 )
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
-from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, RunInfo
 from concoord_ray.archive.moments import state_at
 from concoord_ray.cluster.restoring import OnProgress, step
@@ -29,7 +29,6 @@ from concoord_ray.disk.files import (
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import header
 

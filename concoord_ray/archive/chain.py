@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import datetime, timezone
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -51,6 +52,11 @@ class ChainEnd(NamedTuple):
 def key_of(number: int) -> str:
     """Return the name of a link's object."""
     return f"{_LOG}/{number // 1_000_000:06}/{number // 1000 % 1000:03}/{number:012}"
+
+
+def time_text(wall_ns: int) -> str:
+    """Return a wall time as ISO 8601, in UTC."""
+    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
 
 
 class Chain:

@@ -7,10 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
 from concoord_ray.errors import StorageCorrupt
-from concoord_ray.protocol.clocks import time_text
 
 #: The number of links that are downloaded at once.
 _AT_ONCE = 16

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
-from concoord_ray.archive.chain import AT_ONCE, Chain
+from concoord_ray.archive.chain import AT_ONCE, Chain, time_text
 from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
 from concoord_ray.archive.timeline import ClockReading, Stretch, Timeline, continued, readings_in
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.clocks import time_text
+from concoord_ray.protocol.clocks import jump_text
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment
 
@@ -141,7 +141,11 @@ class _Search:
         return ConfigurationError(f"at={time_text(self._wall_ns)}: {self._chain} {has}.")
 
     def _ambiguous(self, what: str) -> ConfigurationError:
-        return ConfigurationError(
-            f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {what}. Nothing was "
-            f"changed. {self._timeline.advice(self._wall_ns)}"
-        )
+        text = f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {what}."
+        text += " Nothing was changed."
+        if jumps := [each for each in self._timeline.stretches if each.jump_ns][-2:]:
+            named = ", and ".join(f"{jump_text(each.jump_ns)} to {time_text(each.begin_ns)}" for each in jumps)
+            text += f" The clock last jumped {named}."
+        choices = " or ".join(f"at={time_text(each)}" for each in self._timeline.nearest(self._wall_ns))
+        advice = f"The nearest that can be restored is {choices}." if choices else "Choose another time."
+        return ConfigurationError(f"{text} {advice}")

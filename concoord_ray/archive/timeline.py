@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from concoord_ray.protocol.clocks import SKEW_NS, jump_text, time_text
+from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import decode_outline
 from concoord_ray.protocol.segments import Segment
 
@@ -118,17 +118,13 @@ class Timeline:
         is_sure = all(stretches[each].begin_ns >= restart.begin_ns for each in self._trusted if each > index)
         return [index] if not restart.jump_ns and wall_ns < restart.begin_ns and is_sure else []
 
-    def advice(self, wall_ns: int) -> str:
-        """Return sentences that name the last jumps, and the times next to ``wall_ns`` that are not ambiguous."""
+    def nearest(self, wall_ns: int) -> list[int]:
+        """Return the nearest whole milliseconds before and after an ambiguous time that are not ambiguous, if any."""
         edges = {edge // _MILLISECOND_NS for each in self.stretches for edge in (each.begin_ns, each.end_ns)}
         times = sorted((edge + step) * _MILLISECOND_NS for edge in edges for step in (-1, 1))
         sides = [each for each in reversed(times) if each < wall_ns], [each for each in times if each > wall_ns]
         nearest = [next((each for each in side if len(self.places_of(each)) == 1), None) for side in sides]
-        choices = " or ".join(f"at={time_text(each)}" for each in nearest if each is not None)
-        jumps = [f"{jump_text(each.jump_ns)} to {time_text(each.begin_ns)}" for each in self.stretches if each.jump_ns]
-        return (f"The clock last jumped {', and '.join(jumps[-2:])}. " if jumps else "") + (
-            f"The nearest that can be restored is {choices}." if choices else "Choose another time."
-        )
+        return [each for each in nearest if each is not None]
 
 
 def _mistakes(stretches: Sequence[Stretch]) -> set[int]:

@@ -27,7 +27,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Contact, LinkKind
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.records import Plan
@@ -39,7 +39,6 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.knock import answers
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import ArchiveReport, MemberReport
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import ray
 
+from concoord_ray.archive.chain import time_text
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.saved import SavedState
 
 if TYPE_CHECKING:

@@ -8,7 +8,6 @@ or a replica with another clock takes over. A change of the offset by more than 
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
 from typing import NamedTuple
 
 #: Clocks that differ by no more than this count as the same clock.
@@ -20,11 +19,6 @@ class Clocks(NamedTuple):
 
     time_ns: int
     expiry_time_ns: int
-
-
-def time_text(wall_ns: int) -> str:
-    """Return a wall time as ISO 8601, in UTC."""
-    return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
 
 
 def jump_text(jump_ns: int) -> str:

@@ -13,13 +13,12 @@ import time
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
-from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
 from concoord_ray.archive.writer import ChainWriter
 from concoord_ray.disk.files import directory_of
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.clocks import time_text
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event

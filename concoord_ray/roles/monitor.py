@@ -10,9 +10,10 @@ from collections.abc import Sequence
 
 import msgspec
 
+from concoord_ray.archive.chain import time_text
 from concoord_ray.paxos.messages import Member, View, position_of
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.clocks import SKEW_NS, jump_text, time_text
+from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import (
     REFUSED,
     Call,

@@ -598,7 +598,7 @@ class Service:
         self.state.tick(now_s)
         self.stall.tick(now_s)
         self._notice_leadership(now_s)
-        is_time = self._compare_at_ns is not None and self._compare_at_ns <= self._now_ns(now_s)
+        is_time = self._compare_at_ns is not None and self._compare_at_ns <= self.now_ns(now_s)
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
         if self._standing[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
