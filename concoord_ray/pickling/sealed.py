@@ -20,7 +20,7 @@ import io
 import pickle
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from typing_extensions import override
@@ -146,12 +146,16 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
 
 # Sealing.
 
+#: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
+_Reductions = dict[int, tuple[type, Any]]
+
 
 class _SealingPickler(ValuePickler):
     """Pickles one value, and collects its parts."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, classes: _Reductions) -> None:
         super().__init__(file)
+        self._classes = classes
         self.parts: list[Any] = []
         self._indexes: dict[int, int] = {}
 
@@ -176,11 +180,19 @@ class _SealingPickler(ValuePickler):
         return reduced
 
     @override
+    def _reduce_code(self, obj: Any) -> Any:
+        if not issubclass(type(obj), type):
+            return super()._reduce_code(obj)
+        if identity(obj) not in self._classes:
+            self._classes[identity(obj)] = obj, super()._reduce_code(obj)
+        return self._classes[identity(obj)][1]
+
+    @override
     def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
         return _sealed_class(tuple(version), encoded, PYTHON)
 
 
-def seal(value: Any, objects: Callable[[], Objects] = dict) -> Any:
+def seal(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
     """Return a value as a ``SealedValue``, or unchanged if it is cheaper so. Raises whatever pickling the value raises.
 
     ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
@@ -191,33 +203,34 @@ def seal(value: Any, objects: Callable[[], Objects] = dict) -> Any:
     if data is not None:
         return value if len(data) < _SEALED_BYTES else SealedValue(data)
     file = io.BytesIO()
-    pickler = _SealingPickler(file)
+    pickler = _SealingPickler(file, {} if classes is None else classes)
     pickler.objects = objects
     pickler.dump(value)
     return SealedValue(file.getvalue(), tuple(pickler.parts))
 
 
-def _seal_after_first(value: Any) -> Any:
-    return (*value[:1], *map(seal, value[1:])) if type(value) is tuple else value
+def _seal_after_first(value: Any, classes: _Reductions) -> Any:
+    return (*value[:1], *(seal(field, classes) for field in value[1:])) if type(value) is tuple else value
 
 
-def _seal_pair(pair: Any) -> Any:
-    return _seal_after_first(tuple(pair)) if type(pair) in (tuple, list) else pair
+def _seal_pair(pair: Any, classes: _Reductions) -> Any:
+    return _seal_after_first(tuple(pair), classes) if type(pair) in (tuple, list) else pair
 
 
-def seal_as(shape: Shape, argument: Any) -> Any:
+def _seal_as(shape: Shape, argument: Any) -> Any:
     """Seal the values in an argument. An argument that does not have this shape is left for the method to judge."""
+    classes: _Reductions = {}
     if shape is Shape.WHOLE:
-        return seal(argument)
+        return seal(argument, classes)
     if shape is Shape.AFTER_FIRST:
-        return _seal_after_first(argument)
+        return _seal_after_first(argument, classes)
     # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
         return argument
     if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
-        return {key: seal(value) for key, value in dict(argument).items()}
-    each = {Shape.EACH: seal, Shape.EACH_AFTER_FIRST: _seal_after_first, Shape.VALUES: _seal_pair}[shape]
-    return list(map(each, argument))
+        return {key: seal(value, classes) for key, value in dict(argument).items()}
+    seal_one = seal if shape is Shape.EACH else _seal_pair if shape is Shape.VALUES else _seal_after_first
+    return [seal_one(each, classes) for each in argument]
 
 
 def seal_arguments(
@@ -228,9 +241,9 @@ def seal_arguments(
         at = each.position
         if at is not None and at < len(args):
             if type(args[at]) not in PLAIN_TYPES:
-                args = (*args[:at], seal_as(each.shape, args[at]), *args[at + 1 :])
+                args = (*args[:at], _seal_as(each.shape, args[at]), *args[at + 1 :])
         elif each.name in kwargs:
-            kwargs = {**kwargs, each.name: seal_as(each.shape, kwargs[each.name])}
+            kwargs = {**kwargs, each.name: _seal_as(each.shape, kwargs[each.name])}
     return args, kwargs
 
 
@@ -241,13 +254,13 @@ def seal_values(
 
     A value stays open if the call also passes it for another kind of parameter, such as a key.
     """
-    shapes = {place: each.shape for each in parameters for place in (each.position, each.name)}
+    shapes: dict[object, Shape] = {place: each.shape for each in parameters for place in (each.position, each.name)}
     found: dict[int, Shape | None] = {}
     for place, argument in (*enumerate(args), *kwargs.items()):
         if type(argument) is Placeholder:
             shape = shapes.get(place)
             found[argument.position] = shape if found.get(argument.position, shape) is shape else None
-    return [value if (shape := found[at]) is None else seal_as(shape, value) for at, value in enumerate(values)]
+    return [value if (shape := found[at]) is None else _seal_as(shape, value) for at, value in enumerate(values)]
 
 
 # On a replica.
@@ -268,7 +281,7 @@ class GroupTable(ClassTable):
 
 def opened(value: V, object_id: int = 0) -> V:
     """Return a stored value itself, whether or not it is sealed. ``object_id`` is as for ``SealedValue.open``."""
-    return value.open(object_id) if type(value) is SealedValue else value  # type: ignore[no-any-return]
+    return cast("V", cast("SealedValue", value).open(object_id)) if type(value) is SealedValue else value
 
 
 def for_reader(container: object, value: V) -> V:
@@ -277,7 +290,7 @@ def for_reader(container: object, value: V) -> V:
     The value stays sealed only if it goes straight to a caller: the call is to this very container, and its class is
     not a user's subclass. In every other case user code gets the result, and sees the value itself.
     """
-    if type(value) is not SealedValue or (value.data is not None and _answers_caller(container)):
+    if type(value) is not SealedValue or (cast("SealedValue", value).data is not None and _answers_caller(container)):
         return value
     return opened(value)
 
@@ -305,7 +318,7 @@ class _ResultPickler(ValuePickler):
         if type(obj) in CARRIED:
             value = carried(obj)
             if type(value) is not SealedValue or value.data is None:
-                value = seal(opened(value), lambda: self._objects)
+                value = seal(opened(value), objects=lambda: self._objects)
             if type(value) is SealedValue:
                 return vars(copyreg)["__newobj__"], (type(obj),), {**vars(obj), CARRIED[type(obj)]: _Carried(value)}
         return super().reducer_override(obj)

@@ -280,6 +280,10 @@ class ValuePickler(_ClassPickler):
 
     @override
     def _reduce_code(self, obj: Any) -> Any:
+        if obj is tagged:  # These two cases only save the time to find out that our own code is not sent by value.
+            return NotImplemented
+        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:
+            return by_tag
         cached = _encoded_classes.get(obj) if issubclass(type(obj), type) else None
         if cached is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
             version = version_of(obj)

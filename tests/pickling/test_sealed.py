@@ -17,6 +17,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import objects
+from concoord_ray.objects.values import Map
+from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling import sealed, values
 from concoord_ray.protocol.commands import Acknowledge, Delete
 from concoord_ray.store.groups import FIRST_SEARCH
@@ -159,7 +161,7 @@ class Reader:
         return [job.payload for job in table.values() if isinstance(job, Job)]
 
 
-class Unwrapping(objects.Map[str, Any]):
+class Unwrapping(Map[str, Any]):
     def _write(self, key: str, value: Any, ttl: float | None) -> None:
         super()._write(key, Job(value.payload + 1), ttl)
 
@@ -225,7 +227,7 @@ def test_one_bad_value_does_not_lose_the_others(library: Any) -> None:
 
 
 @concoord.replicated
-class Jobs(objects.WorkQueue[Any]):
+class Jobs(WorkQueue[Any]):
     """The replicas have the items of a user's subclass open."""
 
 
