@@ -301,7 +301,7 @@ def _answers_caller(container: object) -> bool:
 
 
 class _Carried:
-    """Pickles a sealed value so that a reader who cannot unpickle it gets an ``_Unreadable`` in its place."""
+    """Pickles a sealed value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
 
     def __init__(self, sealed: SealedValue) -> None:
         self._sealed = sealed
@@ -332,7 +332,7 @@ def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
 # In a caller.
 
 
-class _Unreadable(Closed):
+class _NotUnpickled(Closed):
     """A value in a record that this process could not unpickle. A process that is given the record tries again."""
 
     def __init__(self, sealed: SealedValue, why: str) -> None:
@@ -372,11 +372,11 @@ class _Opener:
         try:
             return self.load(data, parts)
         except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
-            return _Unreadable(SealedValue(data, parts), why_unreadable(error))
+            return _NotUnpickled(SealedValue(data, parts), why_unreadable(error))
 
     def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         value = self.carried(data, parts)
-        if type(value) is not _Unreadable:
+        if type(value) is not _NotUnpickled:
             return value
         self.failures.append(value._why)
         return UnreadableValue(value._why)

@@ -25,6 +25,7 @@ from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.errors import ConfigurationError, IdempotencyError, NoSuchObject, OutcomeUnknown
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import About, ObjectInfo
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.signatures import wait_parameters
 from tests.support.members import Members, members
 
@@ -124,6 +125,21 @@ def test_the_calls_of_a_proxy_report_their_lines() -> None:
             holder.line + 1,
             False,
         )
+
+
+def test_a_proxy_puts_a_value_that_only_it_can_unpickle() -> None:
+    class Local:
+        def __reduce__(self) -> Any:
+            return _outside_of_replicas, ()
+
+    with serving(objects.Queue) as served:
+        queue = Proxy(served.where)
+        queue._concoord_call("put", (Local(),), {})
+        assert queue._concoord_call("get", (), {}) is True
+
+
+def _outside_of_replicas() -> bool:
+    return executing() is None
 
 
 def test_a_proxy_can_submit_many_calls_at_once() -> None:

@@ -30,6 +30,7 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.pickling.sealed import seal
 from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Entry, Resume, Verdict
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.testing import local
@@ -277,6 +278,9 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
     (compared,) = client.call(mixed, "get", "fickle").pages
     assert are_distinct(compared, client.call(mixed, "get", "drawing"), client.call(tickets, "ticket"))
     client.call(client.create(objects.AtomicReference), "alter_and_get", lambda _: drawn())
+    cell = client.create(objects.AtomicReference, seal(Fickle()))
+    client.call(cell, "compare_and_set", 1, 2)
+    assert are_distinct(compared, *client.call(cell, "get").pages)
     log.machines[0].calls.on_user_code = seeded.append
     client.call(plain, "set", "plain", 2)
     client.call(plain, "set", "pickled", 1j)

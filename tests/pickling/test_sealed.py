@@ -107,6 +107,12 @@ def test_a_map_and_a_reference_open_nothing_unless_they_compare(library: Any, ca
     assert (call(table.contains_value, a), call(table.remove_if_same, "a", a), call(cell.get)) == (True, False, c)
 
 
+def test_the_objects_of_a_family_open_nothing(library: Any) -> None:
+    cells = concoord.AtomicReference.options(name="cells").keyed(library.Thing(1))
+    assert (cells["a"].get_and_set(library.Thing(2)), cells["a"].get()) == (library.Thing(1), library.Thing(2))
+    assert library.opened_on_replicas == []
+
+
 def test_a_priority_queue_opens_a_payload_only_on_a_tie(library: Any) -> None:
     queue, thing = concoord.PriorityQueue.remote(), library.Thing
     queue.put((2, thing(7)))

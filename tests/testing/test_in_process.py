@@ -220,7 +220,7 @@ def test_a_fault_that_needs_a_verdict_stops_the_ensemble() -> None:
             return imported, ("no_such_module",)
 
     with pytest.raises(concoord.ConcoordError, match=r"has stopped.*no_such_module"):
-        concoord.Map[str, Any].remote().set("a", Missing())
+        concoord.Map[Any, int].remote().set(Missing(), 1)
     with pytest.raises(concoord.NoSuchObject):
         concoord.list_objects()
 
