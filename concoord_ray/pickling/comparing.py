@@ -32,7 +32,7 @@ from typing_extensions import override
 from concoord_ray.pickling import generators
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
-from concoord_ray.pickling.libraries import READERS, Items
+from concoord_ray.pickling.libraries import READERS, Items, counts_as
 from concoord_ray.pickling.versions import goes_by_value
 from concoord_ray.runtime.introspection import identity, summary_of, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -98,6 +98,8 @@ class _ContentWalk(Walk):
             others = {name: each for name, each in state.items() if name != "__dict__"}
             return self._attributes(value, (state["__dict__"], others), kind)
         caches = {name for name in kind.cached if name in state and self._is_cache(value, name, state[name])}
+        if "_cache" in state and type_name(type(value)).startswith("pandas."):  # It keeps its cached properties there.
+            caches.add("_cache")
         names = sorted(state.keys() - caches)
         return [repr(names), *map(state.__getitem__, names)] if names else [""]
 
@@ -108,7 +110,7 @@ class _ContentWalk(Walk):
 
 def _reader_of(cls: type) -> Callable[[Any], list[Any]] | None:
     """Return the function of ``libraries`` for a class. None if it has none, or a user's subclass pickles itself."""
-    pickled_by = set()
+    pickled_by: set[str] = set()
     for base in cls.__mro__:
         package, _, name = type_name(base).partition(".")
         read = READERS.get(f"{package}.{name.rpartition('.')[2]}" if name else f"builtins.{package}")
@@ -172,6 +174,10 @@ class Sampler(_ContentWalk):
                 raise
             self.tokens = [type_name(type(error)).encode()]
             return 0
+
+    @override
+    def _name(self, cls: type) -> str:
+        return type_name(counts_as(cls))
 
     @override
     def add(self, value: Any, budget: int) -> int:
@@ -252,12 +258,11 @@ class _ExactWalk(_ContentWalk, WholeWalk):
 
     @override
     def _name(self, cls: type) -> str:
+        cls = counts_as(cls)
         (name,) = self._name_of(cls) or (cls.__name__,)
         if name != cls.__name__:
             return str(name)
         module = str(cls.__module__).replace("__mp_main__", "__main__")  # A script has that name in multiprocessing.
-        if name == "RangeIndex" and module.startswith("pandas"):  # It is only a way to store the labels 0, 1, 2.
-            return self._name(cls.__mro__[1])
         return f"{module}.{name}"
 
     @override
@@ -266,7 +271,7 @@ class _ExactWalk(_ContentWalk, WholeWalk):
         cls = type(value)
         try:
             if issubclass(cls, type):
-                return [self._name(value)]
+                return [self._name(value), value.__name__]
             if cls is CodeType:
                 return [value.co_code, value.co_consts, value.co_names, *_parameters(value)]
             parts = self.contents(value, kind)

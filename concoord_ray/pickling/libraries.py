@@ -15,7 +15,9 @@ import hashlib
 import math
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
+
+from concoord_ray.runtime.introspection import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
 _NUMBERS = 64.0
@@ -30,6 +32,16 @@ class Items(NamedTuple):
     cut: Callable[[int, int], Any]
     #: How many items cost one unit of a digest's budget.
     per_unit: float = 1.0
+
+
+def counts_as(cls: type) -> type:
+    """Return the class that stands for a value's class. That is another only if ``cls`` is a mere way to store it."""
+    name = type_name(cls)
+    if name.startswith("pandas.") and name.endswith(".RangeIndex"):
+        return cls.__mro__[1]
+    if name.startswith("numpy.") and issubclass(cls, number := sys.modules["numpy"].number):
+        return cast(type, number)  # Its dtype says which. A pickle turns a ``longlong`` into an ``int64``.
+    return cls
 
 
 def _hashed(memory: Any) -> bytes:
@@ -214,7 +226,7 @@ def _arrow_items(part: Any) -> list[Any]:
         return [each.values for each in part]
     if not (types.is_nested(kind) or types.is_primitive(kind)) or types.is_null(kind):
         return list(part.to_pylist())  # Texts, bytes and decimals, which Python has exact types for.
-    is_valid, present = part.is_valid().to_numpy(zero_copy_only=False), part.drop_null()
+    is_valid, present = part.is_valid().to_numpy(zero_copy_only=False), part.drop_null() if part.null_count else part
     if types.is_struct(kind):
         return [is_valid, *present.flatten()]
     if types.is_nested(kind):

@@ -71,12 +71,20 @@ def numpys() -> Iterator[Any]:
         yield from (
             np.array(items).astype(dtype) for items in ([0, 1], [1, 0], [[0, 1]], [[0, 1, 1], [0, 0, 1]], 1, [])
         )
-    yield from (np.float32(1), np.float64(1), np.float64(2), np.str_("a"), np.datetime64("2020"), np.dtype("i4"))
+    yield from (
+        np.longlong(7),
+        np.float32(1),
+        np.float64(1),
+        np.float64(2),
+        np.str_("a"),
+        np.datetime64("2020"),
+        np.dtype("i4"),
+    )
     yield from (np.array([1 + np.finfo("g").eps], "g"), np.array([1], "g"), np.array([np.nan]), np.ma.masked)
     for names in ("ab", "ac"):
         padded = np.dtype([(names[0], "i1"), (names[1], "f8", 2)], align=True)
         yield from (np.array([(1, (2, last))], padded) for last in (3, 4))
-    for mask in ([0, 0], [0, 1], [1, 0]):
+    for mask in ([False, False], [False, True], [True, False]):
         yield from (np.ma.array([1, 2], "u1", mask=mask), np.ma.array([1, 2], "u1", mask=mask, fill_value=7))
     yield from (np.random.default_rng(1), np.random.default_rng(2), np.random.RandomState(1))
 
@@ -104,6 +112,7 @@ def pandas_values() -> Iterator[Any]:
     yield from (pd.MultiIndex.from_tuples([(1, "a"), (2, last)]) for last in "ab")
     yield from (pd.RangeIndex(3), pd.RangeIndex(1, 4), pd.date_range("2020", periods=3), pd.DataFrame())
     yield from (pd.Timestamp(1), pd.Timestamp(2), pd.Timedelta(1), pd.NaT, pd.NA)
+    yield pd.DataFrame({"a": [1, 1]}).groupby("a")
     described = pd.DataFrame()
     described.attrs["unit"] = "m"
     yield described
@@ -111,7 +120,7 @@ def pandas_values() -> Iterator[Any]:
 
 def arrows() -> Iterator[Any]:
     pa = pytest.importorskip("pyarrow")
-    kinds = [(each, 1, 2) for each in (pa.int8(), pa.float64(), pa.time64("ns"), pa.timestamp("ns", "UTC"))]
+    kinds: list[Any] = [(each, 1, 2) for each in (pa.int8(), pa.float64(), pa.time64("ns"), pa.timestamp("ns", "UTC"))]
     kinds += [(each, "a", "b") for each in (pa.string(), pa.string_view(), pa.dictionary(pa.int8(), pa.string()))]
     kinds += [(each(pa.time64("ns")), [1], [2]) for each in (pa.list_, pa.large_list, lambda of: pa.list_(of, 1))]
     kinds += [
@@ -174,7 +183,8 @@ def models() -> Iterator[Any]:
 
 def look_at(value: Any) -> None:
     """Do what a ``@readonly`` method may do on the leader alone. It fills caches, and joins the blocks of a table."""
-    for look in (repr, *map(attrgetter, ("total", "fill_value", "is_unique", "dtypes", "null_count"))):
+    looks: list[Any] = [repr, *map(attrgetter, ("total", "fill_value", "is_unique", "dtypes", "null_count", "ngroups"))]
+    for look in looks:
         with contextlib.suppress(AttributeError, ValueError, NotImplementedError):  # Not every value has it.
             look(value)
     if isinstance(value, pd.DataFrame):
