@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import random
 import threading
 import time
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timezone
 from functools import partial
 from typing import Any
 
@@ -19,7 +22,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from tests.integration.samples import PATHS, Call, Journal
+from tests.integration.samples import PATHS, Call, Journal, Tally
 
 #: A time that a program waits out, and one that it never reaches.
 SHORT_S, LONG_S = 0.02, 60.0
@@ -256,6 +259,47 @@ def a_pause_of_a_rate_limiter_ends(call: Call) -> Any:
     limiter = concoord.RateLimiter.remote(rate=1000)
     call(limiter.pause, SHORT_S)
     return call(limiter.acquire)
+
+
+# One object for each key.
+
+
+@gives(((11, 12, 11), (True, False, True), True, [True, True], "NoSuchObject"))
+def each_key_has_its_own_object(call: Call) -> Any:
+    def family(cls: Any, *args: Any, **kwargs: Any) -> Any:
+        return cls.options(name=f"{cls.__name__}-{call.__name__}").keyed(*args, **kwargs)
+
+    tallies, locks, limits = family(Tally, 10), family(concoord.Lock), family(concoord.RateLimiter, 1 / SHORT_S, 1)
+    counts = call(tallies["a"].increment), call(tallies["a"].increment), call(tallies[1].increment)
+    first_token = enter(locks["a"])
+    taken = call(locks["b"].acquire, ttl=2 * LONG_S), call(locks["b"].acquire, timeout=SHORT_S), locks["b"].locked()
+    grows, limited = enter(locks["a"]) > first_token, [call(limits["a"].acquire) for _ in range(2)]
+    for name in concoord.list_objects():
+        if name.endswith(f"-{call.__name__}"):
+            concoord.delete(name, force=True)
+    return counts, taken, grows, limited, outcome(call, tallies["a"].increment)
+
+
+# Clocks and random numbers in methods.
+
+
+class Stamps:
+    def __init__(self) -> None:
+        self.drawn: list[Any] = []
+
+    def draw(self) -> Any:
+        self.drawn += uuid.uuid4(), random.random()
+        clocks = time.time(), datetime.now(timezone.utc).timestamp()
+        return self.drawn, time.monotonic(), all(abs(each - concoord.now()) < 1e-3 for each in clocks)
+
+
+@gives((4, True, True, True))
+def methods_read_the_ensembles_clock_and_draw_new_numbers(call: Call) -> Any:
+    stamps = concoord.replicated(Stamps).remote()
+    first, before_s, _ = call(stamps.draw)
+    call(concoord.Event.remote().wait, SHORT_S)
+    both, after_s, is_one_clock = call(stamps.draw)
+    return len(set(both)), both[:2] == first, after_s - before_s > 0.99 * SHORT_S, is_one_clock
 
 
 # Refs.
