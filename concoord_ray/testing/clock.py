@@ -108,11 +108,6 @@ class Clock:
         """The replicas of the ensembles that are running."""
         return [replica for replica in self._replicas if not replica.client.is_closed]
 
-    @property
-    def is_executing_here(self) -> bool:
-        """Whether the calling thread is inside the state machine of one of the ensembles."""
-        return any(replica.is_executing_here for replica in self._replicas)
-
     def add(self, replica: InProcessReplica) -> None:
         """Put a new ensemble's replica on this clock."""
         replica.began_ns, replica.time_ns = self.began_ns, self.time_ns

@@ -25,6 +25,7 @@ from concoord_ray.cluster.attachment import Attachment, standing_in
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError
+from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED
 from concoord_ray.roles.directory import Boot
@@ -69,7 +70,7 @@ class _SteppingClient(Client):
 
     @override
     def run(self, call: PendingCall) -> None:
-        if self.clock.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
+        if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
             super().run(call)
@@ -83,7 +84,7 @@ class _SteppingClient(Client):
     @override
     def is_on_loop(self) -> bool:
         """Whether this thread runs the client's loop or is executing a call. Such a thread must not wait for a call."""
-        return super().is_on_loop or self.clock.is_executing_here
+        return super().is_on_loop or self.replica.is_executing_here
 
     @override
     def begin(self, call: PendingCall) -> None:
@@ -156,7 +157,7 @@ class _Ensembles:
             raise ConfigurationError(_FORKED)
         if (found := self.running.get(name)) is not None:
             return found
-        if self.clock.is_executing_here:
+        if SANDBOX.has_this_thread:
             raise ConfigurationError(_INSIDE)
         with self._lock:
             if name not in self.running:
