@@ -322,7 +322,7 @@ def test_an_upgrade_does_not_make_keys_share_a_value(log: JudgedLog, client: Cli
     all_keys = family(client, Noting)
     for key in range(2):
         ask(client, all_keys, key, "note")
-    client.upgrade(all_keys, Later, lambda it: of_migrate and setattr(it, "notes", notes))
+    client.upgrade(all_keys, Later, lambda it: setattr(it, "notes", notes if of_migrate else it.notes))
     assert ask(client, all_keys, 0, "note") == ask(client, all_keys, 1, "note")
 
 
