@@ -19,11 +19,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from hashlib import shake_128, shake_256
-from types import BuiltinFunctionType
 from typing import Any, NamedTuple
 
 from concoord_ray.executor.askers import Inside, asker, sandboxed_call
-from concoord_ray.executor.patches import Assignment, Patch, Redirect
+from concoord_ray.executor.patches import Assignment, Patch
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32
@@ -108,18 +107,24 @@ def _on_global(name: str) -> Callable[..., Any]:
     return lambda _, /, *args: real(_meant(_GLOBAL), *args)
 
 
-def entropy_patches() -> Iterator[Patch]:
-    """Yield the patches of ``os.urandom`` and of ``random``."""
-    if type(os.urandom) is BuiltinFunctionType:  # Else a test has put its own function there.
-        yield Redirect(os.urandom, _urandom)
+#: The builtin functions to redirect, by module and name, each with its replacement.
+CHANCE_FUNCTIONS = {
+    (os, "urandom"): _urandom,
+    **{(random, name): _on_global(name) for name in ("random", "getrandbits")},
+}
+
+
+def redirect_drawing(function: Any) -> Patch:
+    """Return the patch by which ``choice`` and the others draw through this redirected function."""
+    function.__module__ = "random"  # Where pickle finds the function while it is redirected.
+    return Assignment(_GLOBAL, function.__name__, function)
+
+
+def chance_patches() -> Iterator[Patch]:
+    """Yield the patches of the class ``random.Random``."""
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):
         yield Assignment(_TWISTER, name, _on_meant(name))
-    for name in ("random", "getrandbits"):
-        if type(function := getattr(random, name)) is BuiltinFunctionType:
-            function.__module__ = "random"  # Where pickle finds the function while it is redirected.
-            yield Redirect(function, _on_global(name))
-            yield Assignment(_GLOBAL, name, function)  # ``choice`` and the others draw through these two.
     # ``gauss`` draws two numbers at a time, and keeps the second in this attribute.
     spare = property(
         lambda generator: vars(_meant(generator)).get("gauss_next"),

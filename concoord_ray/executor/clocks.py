@@ -109,13 +109,13 @@ class _Replaced:
         return method
 
 
-def clock_patches() -> Iterator[Patch]:
-    """Yield the patches of ``time`` and ``datetime``."""
-    for name, replacement in _TIME.items():
-        if type(function := getattr(time, name)) is BuiltinFunctionType:  # Else a test has put its own clock there.
-            yield Redirect(function, _choosing(replacement))
-    for (cls, name), replacement in _METHODS.items():
-        yield Assignment(cls, name, _Replaced(_REAL[cls, name], replacement))
+#: The builtin functions to redirect, by module and name, each with its replacement.
+CLOCK_FUNCTIONS = {(time, name): _choosing(replacement) for name, replacement in _TIME.items()}
+
+
+def clock_patches() -> list[Patch]:
+    """Return the patches of the classes ``datetime`` and ``date``."""
+    return [Assignment(cls, name, _Replaced(_REAL[cls, name], each)) for (cls, name), each in _METHODS.items()]
 
 
 def bound_clocks() -> Iterator[Any]:

@@ -24,7 +24,7 @@ _DEFINITION, _SELF, _MODULE, _WEAK_REFERENCES, _VECTORCALL = range(5)
 _Definition = ctypes.c_size_t * 4
 #: ``METH_VARARGS | METH_KEYWORDS``: the C function takes (self, args, kwargs), just as ``PyObject_Call`` does.
 _ANY_ARGUMENTS = 3
-_CALL = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p).value
+_CALL: Any = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p).value
 
 _new_function = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_size_t, ctypes.py_object, ctypes.py_object)(
     ("PyCFunction_NewEx", ctypes.pythonapi)
@@ -65,7 +65,7 @@ class Redirect:
         # Another thread may still be inside the replacement after ``undo``.
         _keep_for_ever((function, definition))
         _keep_for_ever(stand_in)
-        self._fields = fields
+        self._fields: Any = fields
         self._before = fields[_DEFINITION : _SELF + 1], fields[_VECTORCALL]
         self._after = [ctypes.addressof(definition), id(stand_in)], 0
 

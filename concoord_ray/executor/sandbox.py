@@ -9,20 +9,22 @@ The model is the sandbox of Temporal's TypeScript workflows. It is no defence ag
 from __future__ import annotations
 
 import importlib
+import random
 import sys
 import threading
 from collections.abc import Callable, Iterable
+from types import BuiltinFunctionType
 from typing import Any
 
 from concoord_ray.executor.askers import Inside, sandboxed_call
-from concoord_ray.executor.chance import SEEDINGS, Seeding, draws_of, entropy_patches
-from concoord_ray.executor.clocks import bound_clock_patch, bound_clocks, clock_patches
-from concoord_ray.executor.patches import Assignment, Patch
+from concoord_ray.executor.chance import CHANCE_FUNCTIONS, SEEDINGS, Seeding, chance_patches, draws_of, redirect_drawing
+from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
+from concoord_ray.executor.patches import Assignment, Patch, Redirect
 from concoord_ray.pickling.generators import OF_RANDOM, kind_of, share, well_known
 from concoord_ray.runtime.context import CallContext
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
-_IMPORTER: Any = importlib._bootstrap  # type: ignore[attr-defined]
+_IMPORTER: Any = importlib._bootstrap
 
 
 class Sandbox:
@@ -33,6 +35,8 @@ class Sandbox:
         #: The thread that is inside, or 0, and how often it has entered.
         self._thread = self._depth = 0
         self._patches: list[Patch] = []
+        #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
+        self._functions = {**CLOCK_FUNCTIONS, **CHANCE_FUNCTIONS}
         #: The ``id`` of each bound method among the patches.
         self._bound: set[int] = set()
         #: The size of ``sys.modules`` at the last search for bound methods and for generators.
@@ -99,7 +103,13 @@ class Sandbox:
         """Make the patches, and look for what the modules that were imported outside have brought."""
         if not self._patches:
             importing = Assignment(_IMPORTER, "_find_and_load", self._noticing(_IMPORTER._find_and_load))
-            self._patches = [*clock_patches(), *entropy_patches(), importing]
+            self._patches = [*clock_patches(), *chance_patches(), importing]
+        for module, name in list(self._functions):
+            function = getattr(module, name)
+            if type(function) is BuiltinFunctionType and function.__name__ == name:
+                self._patches.append(Redirect(function, self._functions.pop((module, name))))
+                if module is random:
+                    self._patches.append(redirect_drawing(function))
         if len(sys.modules) != self._n_modules:
             self._n_modules = len(sys.modules)
             self._add_generators(well_known())

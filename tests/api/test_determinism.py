@@ -236,7 +236,7 @@ class Own:
     def time(self) -> int:
         return 1
 
-    random = sleep = remote = open = now = time
+    process_time = random = sleep = remote = open = now = time
 
 
 def own_time() -> int:

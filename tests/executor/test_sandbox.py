@@ -28,14 +28,17 @@ from numpy.random import rand
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.sealed import seal
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Entry, Resume, Verdict
+from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, FIRST_EDITION, Batch, Entry, Resume, Verdict
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.runtime.context import current
 from concoord_ray.testing import local
 from tests.machine.log import SECOND_NS, Client, Log, calling, result
 from tests.machine.restored import comparable
+from tests.support.members import members
 
 #: 2020-09-13 12:26:40 UTC, at ensemble time 0.
 BEGAN_NS = 1_600_000_000 * SECOND_NS
@@ -123,6 +126,18 @@ def test_random_values_agree_on_replicas_and_differ_between_calls_and_between_lo
     assert again(drawn) == first
 
 
+def test_leaders_give_each_slot_new_entropy_which_real_executors_use() -> None:
+    def token() -> tuple[str, float, bytes]:
+        return secrets.token_hex(), time.time() - concoord.now(), current().effects.seed(current())[:ENTROPY_BYTES]
+
+    with members() as here:
+        object_id = here.create(Runner).object_id
+        first, second = (here.client.call(calling(object_id, "run", token)) for _ in range(2))
+    assert first[1] == second[1] == 0
+    assert first[0] != second[0]
+    assert sum(a != b for a, b in zip(first[2], second[2], strict=True)) > ENTROPY_BYTES // 2
+
+
 @pytest.fixture
 def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with monkeypatch.context() as patch:
@@ -165,8 +180,8 @@ def test_clocks_show_the_time_of_the_log_in_utc() -> None:
 def test_wrong_arguments_raise_as_usual() -> None:
     def errors() -> list[str]:
         found = []
-        wrong: Any = "wrong"
-        for function, argument in ((os.urandom, -1), (os.urandom, wrong), (dt.datetime.now, wrong)):
+        calls: list[Any] = [(os.urandom, -1), (os.urandom, "wrong"), (dt.datetime.now, "wrong")]
+        for function, argument in calls:
             try:
                 function(argument)
             except (TypeError, ValueError) as error:
@@ -201,7 +216,7 @@ class Drawing:
 class Diary:
     def __init__(self) -> None:
         self.pages = [drawn()]
-        self.generators: list[Any] = [random.Random(), np.random.default_rng(), rand.__self__, random]
+        self.generators: list[Any] = [random.Random(), np.random.default_rng(), vars(np.random.mtrand)["_rand"], random]
         self.clocks: list[Any] = [time.time, dt.datetime.now, monotonic]
 
     def write(self, *given: list[Any]) -> list[Any]:
@@ -265,7 +280,7 @@ class Fickle:
 
 
 def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None:
-    class Tickets(objects.Counter):
+    class Tickets(Counter):
         def ticket(self) -> list[Any]:
             return drawn()
 
@@ -406,6 +421,20 @@ def test_pytorch_draws_from_the_log_with_more_than_32_bits_of_seed() -> None:
 # In a local ensemble.
 
 
+def is_redirected(function: Any) -> bool:
+    return function.__self__ is not time
+
+
+def test_a_function_that_one_test_has_mocked_is_redirected_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    sandbox, real = Sandbox(), time.time
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: 5.0)
+        with sandbox:
+            assert not is_redirected(real)
+    with sandbox:
+        assert is_redirected(real)
+
+
 def test_the_constructors_and_the_method_of_one_command_draw_different_values() -> None:
     with local():
         diaries = concoord.replicated(Diary).options(name="diaries").keyed()
@@ -442,4 +471,4 @@ def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
         assert [drawn_on_thread, random.random()] == [expected.random(), expected.random()]
         assert pickle.dumps(np.random.get_state()) == numpys
         assert run(lambda: pickle.dumps(time.time)) == pickled
-    assert time.time.__self__ is time  # type: ignore[attr-defined]
+    assert not is_redirected(time.time)
