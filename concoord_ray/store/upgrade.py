@@ -133,12 +133,14 @@ def _migrated(
         object_id = record.info.object_id
         instance, context = loaded.instances[object_id], CallContext(migrating, 0, 0, "", object_id)
         mark(object_id, "migrate")
-        context.begin_user_code()
         if type(instance) is Blueprint:
+            context.begin_user_code()
             context.run(instance.prepare, (codes[0].cls,))
         elif migrates and _migrates(record, command):
             # Each object gets its own copy of the function, or groups might come to share one of its variables.
-            context.run(rebuild.receive(command.migrate), (instance,))
+            migrate = rebuild.receive(command.migrate)
+            context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
+            context.run(migrate, (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check(instance, others)
     deleted = [loaded.instances.get(each) for each in rebuild.group.deleted]
