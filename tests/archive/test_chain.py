@@ -40,7 +40,8 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
         if number % 10 == 0:
             snapshot = SnapshotRef(number, last.next_slot, RUN.run_id, len(snapshot_at(last.next_slot)), now_ns)
             made.upload(snapshot, snapshot_at(last.next_slot), "e")
-        segment = Segment("e", last.next_slot, (encode_message(Batch(*[now_ns - SECOND // 2] * 2, ())),))
+        stamp_ns = now_ns - SECOND // 2
+        segment = Segment("e", last.next_slot, (encode_message(Batch(stamp_ns, stamp_ns, ())),))
         link = replace(last.following(LinkKind.LOG, RUN, now_ns), next_slot=segment.next_slot, snapshot=snapshot)
         readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, now_ns)]
         link = replace(link, age_s=number).with_readings(readings)

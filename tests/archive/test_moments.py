@@ -55,6 +55,11 @@ class Story:
         self._claim(self._right_s + ahead_s)
         return self
 
+    def stamp_while_replaying(self) -> Story:
+        """Add a slot from a leader whose ensemble time is still that of the log's beginning."""
+        self._values.append(encode_message(Batch(0, wall_ns(self._right_s), ())))
+        return self
+
     def upgrade(self) -> Story:
         self._is_old = False
         return self.stop(10)
@@ -133,6 +138,11 @@ def test_small_differences_between_leaders_make_no_time_ambiguous(story: Story) 
 def test_a_jump_while_nothing_happens_leaves_the_times_around_it(story: Story) -> None:
     story.run(3).run(3, is_idle=True).run(6, DAY_S, is_idle=True).run(3, is_idle=True).run(3)
     assert [story.slots_at(second) for second in (2, 5, 13, 16)] == [2, 3, 3, 4]
+
+
+def test_a_stamp_with_an_old_ensemble_time_makes_no_other_time_ambiguous(story: Story) -> None:
+    story.run(9).stamp_while_replaying().run(9)
+    assert [story.slots_at(second) for second in (2, 8, 10, 17)] == [2, 8, 11, 18]
 
 
 def test_the_time_of_a_stop_has_the_state_before_it(story: Story) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 
 from concoord_ray.archive.chain import key_of
 from concoord_ray.archive.moments import state_at
@@ -25,7 +26,7 @@ class RestoresAreOfTheirMoment:
     """A restore to a moment has every slot that was answered by then and none that was proposed later, or is refused.
 
     It is not refused as ambiguous if the slots before and after the moment have the right time, unless ensemble
-    time has stood still between them.
+    time has stood still between them, or the archive has a gap there.
     """
 
 
@@ -83,7 +84,11 @@ class WrongClocksStack(ArchivedStack):
             counts["refused restores"] += 1
             is_right = all(abs(self._right_ns[each.wall_ns] - each.wall_ns) < SKEW_NS for each in (before, after))
             uncounted_ns = after.wall_ns - before.wall_ns - (after.time_ns or 0) + (before.time_ns or 0)
-            if is_right and uncounted_ns < SKEW_NS / 2 and "ambiguous" in str(error):
+            gaps = ((last, link) for last, link in pairwise(self.objects.chain) if link.follows_gap)
+            is_lost = any(
+                last.next_slot <= after.next_slot and before.next_slot < link.next_slot for last, link in gaps
+            )
+            if is_right and not is_lost and abs(uncounted_ns) < SKEW_NS / 2 and "ambiguous" in str(error):
                 raise Broken(checker, f"the slots around the moment have the right time, but: {error}") from None
         else:
             counts["restores"] += 1
