@@ -200,7 +200,7 @@ class Lifecycle:
                     late.append(session.id)
         for record in state.objects.with_keyed(object_id):
             for holder in chain(self._holders(record, in_use.get(record.info.object_id, [])), late):
-                text = f"{named(record.info)} is held by {self._calls.describe(holder)}, so nothing was changed."
+                text = f"{named(record.info)} is in use by {self._calls.describe(holder)}, so nothing was changed."
                 return refuse(ObjectHeld(f"{text} {advice}."))
         return None
 
@@ -215,6 +215,9 @@ class Lifecycle:
             return
         if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
             primitives.append(record.instance)
+            # A call that began in another object, as a MultiLock's does, would go on and get the deleted lock.
+            waiters = chain.from_iterable(record.instance._wait_queues())
+            yield from (waiter.session for waiter in waiters if waiter.object_id != object_id)
         yield from (held.owner.session for each in primitives for held in each._held()[1])
 
     def no_room(self, more: int = 1) -> Answer | None:

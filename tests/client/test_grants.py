@@ -14,8 +14,9 @@ from concoord_ray import objects
 from concoord_ray.api.handle import Handle
 from concoord_ray.client import calls
 from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld, OutcomeUnknown, SessionExpired
-from concoord_ray.objects import Condition, Lock, Semaphore, WorkQueue
-from concoord_ray.objects.work_queue import _TakenBack
+from concoord_ray.objects.locks import Condition, Lock
+from concoord_ray.objects.semaphores import Semaphore
+from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
 from concoord_ray.runtime.methods import method_flags, takes, when
 from concoord_ray.runtime.signatures import with_declarations
@@ -251,7 +252,7 @@ def test_an_object_is_neither_deleted_nor_reset_while_it_is_held(ensemble: Local
     held = kind.make(ensemble)
     with getattr(held, kind.block)():
         for command in (Delete(held._info.object_id, force=False), Construct(held._info.object_id, "", b"")):
-            with pytest.raises(ObjectHeld, match="held by a test"):
+            with pytest.raises(ObjectHeld, match="in use by a test"):
                 ensemble.client.call(command)
     concoord.delete(held)
 
@@ -263,3 +264,11 @@ def test_a_forced_deletion_is_a_loss_for_those_who_await_one(ensemble: LocalEnse
     ensemble.settle()
     concoord.delete(lock, force=True)
     assert lost.result(20) is True
+
+
+def test_a_free_lock_is_not_deleted_while_a_multilock_waits_for_it(ensemble: LocalEnsemble) -> None:
+    held, free = ensemble.make(Lock), ensemble.make(Lock)
+    held.acquire()
+    assert ensemble.elsewhere(calling(held._info.object_id, "acquire_all", [free])) is None
+    with pytest.raises(ObjectHeld, match="in use by another"):
+        concoord.delete(free)
