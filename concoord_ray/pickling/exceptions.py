@@ -244,7 +244,8 @@ def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
         if _pickles_itself(error):
             encode(error)
     except Exception:
-        return _DifficultCause(error, reduced)
+        difficult: BaseException = _DifficultCause(error, reduced)
+        return difficult
     return error
 
 

@@ -137,7 +137,7 @@ LONG = "m" * 249
     [
         (["-o", "nowhere.X"], "There is no module 'nowhere'"),
         (["-o", "user.X", "-p", "4"], "invalid choice"),
-        (["-o", "user.Clock", "-s"], "reads the clock"),
+        (["-o", "user.Clock", "-s"], "reads a clock"),
         (["-o", "user.Named"], "'name' is an attribute of every handle"),
         (["-o", "user.Odd"], "user.Odd cannot be inspected: RuntimeError: no dir"),
         (["-o", "harm.X", "-s"], "harm.X may do harm: "),
@@ -151,7 +151,7 @@ def test_errors_have_one_line_and_write_no_file(
     arguments: list[str], said: str, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "user.py").write_text(
-        "import time\nclass Clock:\n  def f(self): return time.time()\n"
+        "import time\nclass Clock:\n  def f(self): return time.process_time()\n"
         "class Named:\n  def name(self): return 1\n"
         "class Meta(type):\n  def __dir__(cls): raise RuntimeError('no dir')\n"
         "class Odd(metaclass=Meta): pass\n"

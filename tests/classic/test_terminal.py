@@ -88,7 +88,7 @@ def test_a_port_in_use_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     ("source", "said"),
     [
         ("class Thing:\n    def __init__(self, size): ...", "missing a required argument: 'size'"),
-        ("import time\nclass Thing:\n    def now(self): return time.time()", "time"),
+        ("import time\nclass Thing:\n    def now(self): return time.process_time()", "time"),
         ("import nothing.of.the.kind", "cannot be imported"),
     ],
 )
