@@ -195,6 +195,8 @@ class StateMachine:
         if batch.last_token > state.last_token:  # A verdict has skipped calls that drew fencing tokens.
             state.last_token = batch.last_token
         if batch.edition > state.edition:
+            if batch.edition > EDITION:
+                raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
             if state.edition == FIRST_EDITION:
                 state.expiry_offset_ns = state.wall_ns - state.time_ns
             state.edition = batch.edition

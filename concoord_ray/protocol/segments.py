@@ -15,7 +15,8 @@ import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
 
-SEGMENT_FORMAT = 1
+#: The layout is that of format 1. Release 0.1.0 must refuse these segments, since it knows only the first edition.
+SEGMENT_FORMAT = 2
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.
 _PREFIX = struct.Struct(">4sHQ")
@@ -63,9 +64,9 @@ def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
         end = body + body_bytes
         if magic != _MAGIC or view[end : end + _CHECKSUM_BYTES] != _checksum(view[begin:end]):
             raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete or does not match its checksum.")
-        if version != SEGMENT_FORMAT:
+        if not 1 <= version <= SEGMENT_FORMAT:
             raise StorageError(
-                f"{origin} is of format {version}, not {SEGMENT_FORMAT}: read it with the version that wrote it."
+                f"{origin} is of format {version}, not 1 to {SEGMENT_FORMAT}: read it with the version that wrote it."
             )
         yield _decode(view[body:end])
         begin = end + _CHECKSUM_BYTES

@@ -29,7 +29,8 @@ class SnapshotFailed(ConcoordError):
         self.path = path
 
 
-STATE_FORMAT = 1
+#: Format 2 only adds fields to format 1. It has its own number because release 0.1.0 would silently drop them.
+STATE_FORMAT = 2
 _MAGIC = b"CCST"
 #: Versions before the first release wrote this magic, and numbered their formats separately.
 _DEVELOPMENT_MAGIC = b"CCRS"
@@ -84,10 +85,10 @@ def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")
     _, version, size = _PREFIX.unpack(prefix)
-    if version != STATE_FORMAT:
+    if not 1 <= version <= STATE_FORMAT:
         raise SnapshotUnusable(
-            f"The snapshot has format {version}, and this release reads format {STATE_FORMAT}. Nothing was changed. "
-            f"Use the release of concoord_ray that wrote it, or a later one."
+            f"The snapshot has format {version}, and this release reads formats 1 to {STATE_FORMAT}. Nothing was "
+            f"changed. Use the release of concoord_ray that wrote it, or a later one."
         )
     body = _PREFIX.size + size
     try:

@@ -33,6 +33,7 @@ from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.machine.log import Client, calling, result
 from tests.machine.restored import RestoredLog
+from tests.machine.test_families import of_key
 from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
@@ -85,7 +86,12 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     *granted, _ = (result(reply) for reply in holder.send(CloseSession()))
     (delivery,) = map(result, log.pass_time(7.5))  # The longest delay of a first retry.
     assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)
-    assert log.open().call(ids["tasks"], "qsize") == 1
+    another = log.open()
+    assert another.call(ids["tasks"], "qsize") == 1
+    if "users" in ids:  # From format 2 on.
+        assert [result(another.ask(of_key(ids["users"], key, "acquire", False))) for key in (17, 18)] == [False, True]
+        assert [each.item * 7 for each in another.call(ids["later"], "receive_many", 3)] == [2, 1]
+        assert another.call(ids["paused"], "acquire", blocking=False) is False
 
 
 def test_the_present_format_has_golden_files_of_two_pythons() -> None:

@@ -16,6 +16,7 @@ import shutil
 import sys
 import tempfile
 import zlib
+from fractions import Fraction
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
@@ -25,7 +26,8 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo
+from concoord_ray.archive.link import Contact, LinkKind, RunInfo
+from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.keys import call_key
 from concoord_ray.config import Config
@@ -33,15 +35,17 @@ from concoord_ray.disk.durable import Manifest
 from concoord_ray.disk.files import SnapshotFiles, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.paxos.messages import Member, Role, Truncated
+from concoord_ray.pickling.sealed import seal
 from concoord_ray.pickling.versions import ship_by_value
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import Call, CloseSession, Delete, ObjectInfo, encode_message
+from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, ObjectInfo, encode_message
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
 from tests.machine.log import Client, Handle, calling, result
 from tests.machine.restored import RestoredLog
+from tests.machine.test_families import of_key
 
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
@@ -49,11 +53,14 @@ SHIPPED = sorted(set(objects.__all__) - {"Dict"})
 ATTRIBUTES = FOLDER / "attributes.json"
 
 
-def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> int:
-    """Create an object by the command that the decorator sends, without the path of its source."""
+def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
+    """Return the command that the decorator sends to create an object, without the path of its source."""
     command = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(args, kwargs)
-    command = msgspec.structs.replace(command, owner="main", about=msgspec.structs.replace(command.about, place=""))
-    return int(result(client.ask(command)).object_id)
+    return msgspec.structs.replace(command, owner="main", about=msgspec.structs.replace(command.about, place=""))
+
+
+def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> int:
+    return int(result(client.ask(_creation(name, cls, *args, **kwargs))).object_id)
 
 
 def _arguments(name: str) -> list[int]:
@@ -112,7 +119,19 @@ def first_half() -> tuple[Client, dict[str, int]]:
         holder.call(ids[name], "version", reader="a watch")
     holder.call(ids["jobs"], "acquire")
     waiter.park(ids["jobs"], "wait")
+    _use_format_2(log.open())
     return holder, ids
+
+
+def _use_format_2(client: Client) -> None:
+    """Use what format 2 has added: a family, sealed values, priorities, a detached delivery and a pause."""
+    command = msgspec.structs.replace(_creation("users", concoord.Lock), is_family=True)
+    client.ask(of_key(result(client.ask(command)).object_id, 17, "acquire"))
+    later = _create(client, "later", concoord.WorkQueue, visibility_timeout=600)
+    for priority in (1, 3, 2):
+        client.call(later, "put", seal(Fraction(priority, 7)), priority=priority)
+    client.call(later, "receive", detach=True)
+    client.call(_create(client, "paused", concoord.RateLimiter, 5), "pause", 600)
 
 
 def attributes_by_tag() -> dict[str, str]:
@@ -141,8 +160,8 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
     run = RunInfo("run", "here", 7, "here", 1, f"3.{python}", {"session_ttl_s": config.session_ttl_s})
     chain.claim(run, None, (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),), snapshot)
     claim = chain.read(1)
-    link = ChainLink(2, LinkKind.LOG, run, claim.wall_ns, claim.as_of_ns, segment.next_slot, claim.snapshot)
-    chain.append(link, claim, segment)
+    link = msgspec.structs.replace(claim.following(LinkKind.LOG, run, claim.wall_ns), next_slot=segment.next_slot)
+    chain.append(link.with_readings(readings_in(segment)), claim, segment)
 
     snapshots = SnapshotFiles(folder / "replica-0", ensemble="here")
     snapshots.write(slot, snapshot)

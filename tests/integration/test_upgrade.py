@@ -12,7 +12,6 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.protocol.commands import Lookup
-from concoord_ray.protocol.snapshots import STATE_FORMAT
 from tests.formats import app
 from tests.formats.write import FOLDER
 from tests.integration.conftest import MakeEnsemble
@@ -166,9 +165,7 @@ def test_stored_handles_stay_alive_or_are_refused() -> None:
 
 def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
     backup = next(
-        each
-        for each in sorted(FOLDER.glob(f"format{STATE_FORMAT}-*.backup"))
-        if f"3{sys.version_info.minor}" not in each.name
+        each for each in sorted(FOLDER.glob("format1-*.backup")) if f"3{sys.version_info.minor}" not in each.name
     )
     try:
         concoord.recover("moved", source=backup, replicas=2, acceptors=1)
