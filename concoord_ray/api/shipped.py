@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable
+import contextlib
+from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
@@ -10,6 +11,8 @@ from typing_extensions import override
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.handle import Handle, Method
 from concoord_ray.client.blocks import ContextManager, ForWith, Taking
+from concoord_ray.client.calls import GIVES_BACK
+from concoord_ray.errors import NoSuchObject
 from concoord_ray.objects import PLAIN, SUBCLASSES
 from concoord_ray.objects.locks import Lock as PlainLock
 from concoord_ray.protocol.commands import BlockCalls
@@ -101,9 +104,20 @@ class MultiLock(ContextManager):
     @property
     def holding(self) -> ForWith:
         """Like ``Lock.holding``, with ``timeout``, ``name`` and ``ttl``."""
-        return ForWith(self._first, "holding", _ALL_LOCKS, (self._others,))
+        return ForWith(self, "holding", _ALL_LOCKS)
 
     @override
     def concoord_taking(self) -> Taking:
+        return self.concoord_taking_by(_ALL_LOCKS, {})
+
+    @override
+    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
         first: Handle[Any] = self._first
-        return first.concoord_taking_by(_ALL_LOCKS, (self._others,), {})
+        return first.concoord_taking_by(calls, kwargs)._replace(args=(self._others,), release_each=self._release_each)
+
+    def _release_each(self, token: int) -> None:
+        """Start to release each lock that still has this token. The others refuse, and nobody needs to know."""
+        with contextlib.suppress(NoSuchObject):  # The whole ensemble is gone.
+            for lock in (self._first, *self._others):
+                client, make = lock.concoord_caller()
+                client.submit(make("release", (), {"token": token}), flags=GIVES_BACK)

@@ -71,6 +71,9 @@ class Taking(NamedTuple):
     kwargs: Mapping[str, Any]
     #: Whether the acquire may wait for a ``@when`` guard, which its own ``timeout`` does not limit.
     is_guarded: bool
+    #: For a block over several objects: starts to release a grant in each by itself. The block's own release is refused
+    #: as a whole if one of them was deleted.
+    release_each: Callable[[Any], None] | None = None
 
     def acquire(self) -> PendingCall:
         """Return the call that acquires."""
@@ -113,6 +116,7 @@ class _BlockState:
     grant: Any = None
     #: Whether the grant may have ended before the block did, as far as this process could tell by itself.
     is_in_doubt = False
+    release_each: Callable[[Any], None] | None = None
 
     def abandon(self, client: Client) -> None:
         """Start the release, or cancel the acquire if no release is prepared yet. Runs on the client's loop.
@@ -162,6 +166,10 @@ class ContextManager:
     def concoord_taking(self) -> Taking:
         """Return the calls that acquire and release the object, with the caller as their owner."""
         raise TypeError(f"{self!r} is not a context manager")
+
+    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
+        """Return the calls of a block that has these arguments, with the caller as their owner."""
+        raise TypeError(f"{self!r} has no blocks with arguments")
 
     def __enter__(self) -> Any:
         """Acquire the object, and return the result."""
@@ -270,7 +278,7 @@ class ContextManager:
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
         release = PendingCall(taking.release(grant, _INTERRUPTED), False, GIVES_BACK)
         release.session = ending.session  # In a later session it could release another caller's grant.
-        block.release, block.grant = release, grant
+        block.release, block.grant, block.release_each = release, grant, taking.release_each
         block.acquire.is_taken = True
         if not block.is_watched:
             self._blocks.setdefault(current_owner(), []).append(block)
@@ -331,6 +339,9 @@ class ContextManager:
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
             text = f"{self!r} was no longer held at the end of its block: {error}"
+            if type(error) is NoSuchObject and block.release_each is not None:
+                block.release_each(block.grant)
+                raise LOST_BY[NoSuchObject](text) from None
             if type(error) is SessionExpired or (type(error) is NoSuchObject and error.__cause__ is None):
                 raise LOST_BY[type(error)](text) from None
             if type(error) is RuntimeError and "is_not_held" in vars(error):
@@ -359,12 +370,12 @@ class ObjectManager(ContextManager):
         methods = self.concoord_info().methods
         if missing := [name for name in ("acquire", "release") if name not in methods]:
             raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
-        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, (), {})
+        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, {})
 
-    def concoord_taking_by(self, calls: BlockCalls, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Taking:
-        """Return the calls of a ``with`` block, with the caller as their owner. ``Taking`` describes the arguments."""
+    @override
+    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
         is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
-        return Taking(*self.concoord_caller(), calls, args, kwargs, is_guarded)
+        return Taking(*self.concoord_caller(), calls, (), kwargs, is_guarded)
 
     def concoord_in_caller(self, name: str) -> Any:
         """Return a method that runs in this process, as the object's class has declared it."""
@@ -489,13 +500,12 @@ class Acquisition(ContextManager):
 
 
 class ForWith:
-    """A method whose result is for ``with``, such as ``lock.holding``. Both calls of its block get ``args``."""
+    """A method whose result is for ``with``, such as ``lock.holding``."""
 
-    def __init__(self, target: ObjectManager, name: str, calls: BlockCalls, args: tuple[Any, ...] = ()) -> None:
+    def __init__(self, target: ContextManager, name: str, calls: BlockCalls) -> None:
         self._target = target
         self._name = name
         self._calls = calls
-        self._args = args
 
     def __call__(self, timeout: Any = None, **kwargs: Any) -> Acquisition:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
@@ -512,7 +522,7 @@ class ForWith:
             if not 0 <= limit <= threading.TIMEOUT_MAX:
                 raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
             kwargs["timeout"] = float(limit)
-        taking = partial(self._target.concoord_taking_by, self._calls, self._args, kwargs)
+        taking = partial(self._target.concoord_taking_by, self._calls, kwargs)
         return Acquisition(self._target, taking)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

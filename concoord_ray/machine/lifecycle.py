@@ -32,7 +32,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.families import split_name
 from concoord_ray.protocol.marker import MARKER, mark
-from concoord_ray.runtime.context import CallContext, Primitive, entered
+from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.store.groups import Record, owner_of
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import no_such_id, raised, refuse, value
@@ -73,10 +73,11 @@ class Lifecycle:
         answer = self._create(session, seq, creation)
         if answer.outcome is not Outcome.VALUE:
             return self._calls.note_error(command.object_id, "__init__", answer)
+        waiters = self._waiters_in((command.object_id,))
         unused_id = state.objects.replace_by_last(command.object_id)
         note_run(state, command.object_id, "__init__")
         state.keepers.forget((unused_id,))
-        self._fail_waiters((command.object_id,), "The object was constructed again while this call waited in it.")
+        self._fail_waiters(waiters, "The object was constructed again while this call waited in it.")
         self._collect((unused_id,))
         return value(None)
 
@@ -215,9 +216,6 @@ class Lifecycle:
             return
         if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
             primitives.append(record.instance)
-            # A call that began in another object, as a MultiLock's does, would go on and get the deleted lock.
-            waiters = chain.from_iterable(record.instance._wait_queues())
-            yield from (waiter.session for waiter in waiters if waiter.object_id != object_id)
         yield from (held.owner.session for each in primitives for held in each._held()[1])
 
     def no_room(self, more: int = 1) -> Answer | None:
@@ -288,6 +286,7 @@ class Lifecycle:
     def _delete(self, object_ids: Collection[int]) -> bool:
         """Delete objects. Returns whether any of them existed."""
         state, deleted = self._calls.state, set()
+        waiters = self._waiters_in(set(filter(state.objects.record, object_ids)))
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if is_suspended(self._calls, object_id):
@@ -298,17 +297,26 @@ class Lifecycle:
             self._quarantines.tidy()
             state.keepers.forget(deleted)
             state.keys.forget(deleted)
-            self._fail_waiters(deleted, "The object was deleted while this call waited in it.")
+            self._fail_waiters(waiters, "The object was deleted while this call waited in it.")
             self._calls.drop_alarms_of_deleted(len(deleted))
         return bool(deleted)
 
-    def _fail_waiters(self, object_ids: Collection[int], why: str) -> None:
-        """Answer the calls that wait in these objects with ``NoSuchObject``."""
-        calls = self._calls
-        if calls.state.n_parked_in.keys().isdisjoint(object_ids):
-            return
-        gone, sessions = refuse(NoSuchObject(why)), calls.state.sessions
-        waiters = [w for session in sessions.values() for w in session.parked.values() if w.object_id in object_ids]
+    def _waiters_in(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiting calls of these objects, and other calls that wait in their queues.
+
+        A ``MultiLock`` calls only its first lock, but waits in all. It must not be granted a lock that is gone.
+        """
+        state = self._calls.state
+        sessions = () if state.n_parked_in.keys().isdisjoint(object_ids) else state.sessions.values()
+        waiters = [w for session in sessions for w in session.parked.values() if w.object_id in object_ids]
+        for record in filter(None, map(state.objects.usable, sorted(object_ids))):
+            if state.edition > FIRST_EDITION and issubclass(type(record.instance), Primitive):
+                waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
+        return list(dict.fromkeys(waiters))
+
+    def _fail_waiters(self, waiters: list[Waiter], why: str) -> None:
+        """Answer waiting calls with ``NoSuchObject``."""
+        calls, gone = self._calls, refuse(NoSuchObject(why))
         calls.withdraw(waiters)
         for waiter in waiters:
-            calls.keep(sessions[waiter.session], waiter.seq, gone)
+            calls.keep(calls.state.sessions[waiter.session], waiter.seq, gone)

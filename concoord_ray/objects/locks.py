@@ -849,6 +849,11 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     # The hooks of ``Primitive``.
 
     @override
+    def _held(self) -> tuple[int, Iterable[Held]]:
+        """Return the grant of a lock that is another object. A lock within this object reports its grant itself."""
+        return (0, ()) if self._lock.object_id == self.object_id else self._lock._held()
+
+    @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         """Return the waiters that were not notified yet. Notified waiters are in the lock's queue."""
         return (self._queue,)

@@ -14,7 +14,7 @@ from concoord_ray import objects
 from concoord_ray.api.handle import Handle
 from concoord_ray.client import calls
 from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld, OutcomeUnknown, SessionExpired
-from concoord_ray.objects.locks import Condition, Lock
+from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
@@ -266,9 +266,32 @@ def test_a_forced_deletion_is_a_loss_for_those_who_await_one(ensemble: LocalEnse
     assert lost.result(20) is True
 
 
-def test_a_free_lock_is_not_deleted_while_a_multilock_waits_for_it(ensemble: LocalEnsemble) -> None:
+@BOTH_WAYS
+@pytest.mark.parametrize("deleted", [0, 1])
+@pytest.mark.parametrize("has_arguments", [False, True])
+def test_a_multilock_that_has_lost_one_lock_by_deletion_releases_the_others(
+    ensemble: LocalEnsemble, run: Run, deleted: int, has_arguments: bool
+) -> None:
+    locks = [ensemble.make(cls) for cls in (Lock, Lock, RLock)]
+    every, gone = concoord.MultiLock(locks), locks.pop(deleted)
+    with pytest.raises(GrantLost, match=r"MultiLock.*deleted"):
+        run(every.holding(ttl=600) if has_arguments else every, lambda: concoord.delete(gone, force=True))
+    assert [lock.acquire(blocking=False) and lock.inspect().holders[0].depth for lock in locks] == [1, 1]
+
+
+@pytest.mark.parametrize("ending", ["delete", "force", "construct"])
+def test_a_waiting_multilock_is_not_granted_a_lock_that_is_gone(ensemble: LocalEnsemble, ending: str) -> None:
     held, free = ensemble.make(Lock), ensemble.make(Lock)
     held.acquire()
-    assert ensemble.elsewhere(calling(held._info.object_id, "acquire_all", [free])) is None
-    with pytest.raises(ObjectHeld, match="in use by another"):
-        concoord.delete(free)
+    waiting = ensemble.client.submit(calling(held._info.object_id, "acquire_all", [free]), flags=calls.PARKS)
+    free_id = free._info.object_id
+    ensemble.client.call(Construct(free_id, "", b"") if ending == "construct" else Delete(free_id, ending == "force"))
+    held.release()
+    assert (type(waiting.exception(20)), held.locked()) == (NoSuchObject, False)
+
+
+def test_a_condition_is_not_deleted_while_its_shared_lock_is_held(ensemble: LocalEnsemble) -> None:
+    condition = ensemble.make(Condition, ensemble.make(Lock))
+    with condition, pytest.raises(ObjectHeld):
+        concoord.delete(condition)
+    concoord.delete(condition)
