@@ -163,6 +163,10 @@ class Lifecycle:
         existing = None if command.name is None else objects.find(command.name)
         if existing is not None:
             return self._answer_for_existing(existing, command)
+        family_name, subscript = split_name(command.name or "")
+        if (family := objects.find(family_name)) is not None and family.is_family:
+            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{subscript}]."
+            return refuse(ObjectExists(text))
         if (refusal := self.no_room()) is not None:
             return refusal
         context = CallContext(calls, session.id, seq, command.owner, 0)

@@ -152,7 +152,7 @@ def test_old_handles_reach_the_methods_of_an_upgrade(accounts: Any) -> None:
 def test_mistakes_are_refused_at_once(accounts: Any) -> None:
     cls: Any = Account
     cls.options(name="one").remote(1)
-    cls.options(name="accounts[1]").remote(1)
+    cls.options(name="later[1]").remote(1)
     mistakes: list[tuple[Any, type[Exception], str]] = [
         (lambda: cls.keyed(1), concoord.ConfigurationError, "needs a name"),
         (lambda: cls.options(name="other").keyed(), TypeError, "balance"),
@@ -161,7 +161,8 @@ def test_mistakes_are_refused_at_once(accounts: Any) -> None:
         (lambda: cls.options(name="one").keyed(1), concoord.ObjectExists, "not a family"),
         (lambda: cls.options(name="accounts", get_if_exists=True).remote(1), concoord.ObjectExists, "a family"),
         (concoord.Lock.options(name="accounts").keyed, concoord.ObjectExists, "Account"),
-        (accounts[1].balance, concoord.ObjectExists, "not of that family"),
+        (cls.options(name="later").keyed(1)[1].balance, concoord.ObjectExists, "not of that family"),
+        (lambda: cls.options(name="accounts[1]").remote(1), concoord.ObjectExists, "belongs to the family"),
         (lambda: accounts.deposit(1), AttributeError, r"family\[key\]"),
         (lambda: accounts[2].pay(accounts, 1), TypeError, r"family\[key\]"),
         (accounts.__enter__, TypeError, r"family\[key\]"),
