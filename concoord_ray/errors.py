@@ -68,23 +68,23 @@ class GrantLost(ConcoordError, RuntimeError):
     """
 
 
-class _LostWithSession(GrantLost, SessionExpired):
+class _GrantLostWithSession(GrantLost, SessionExpired):
     """The holder's session has ended."""
 
 
-class _LostWithObject(GrantLost, NoSuchObject):
+class _GrantLostWithObject(GrantLost, NoSuchObject):
     """The object was deleted, or its ensemble was shut down."""
 
 
-class _MayBeLost(GrantLost, OutcomeUnknown):
+class _GrantLostPerhaps(GrantLost, OutcomeUnknown):
     """The grant may have ended, and the ensemble cannot be asked."""
 
 
 #: For each error that can explain the loss of a grant, the kind of GrantLost that is also such an error.
 LOST_BY: dict[type, type[GrantLost]] = {
-    SessionExpired: _LostWithSession,
-    NoSuchObject: _LostWithObject,
-    OutcomeUnknown: _MayBeLost,
+    SessionExpired: _GrantLostWithSession,
+    NoSuchObject: _GrantLostWithObject,
+    OutcomeUnknown: _GrantLostPerhaps,
 }
 
 

@@ -339,11 +339,12 @@ class ContextManager:
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
             text = f"{self!r} was no longer held at the end of its block: {error}"
-            if type(error) is NoSuchObject and block.release_each is not None:
-                block.release_each(block.grant)
+            if isinstance(error, SessionExpired):
+                raise LOST_BY[SessionExpired](text) from None
+            if type(error) is NoSuchObject and (error.__cause__ is None or block.release_each is not None):
+                if block.release_each is not None:
+                    block.release_each(block.grant)
                 raise LOST_BY[NoSuchObject](text) from None
-            if type(error) is SessionExpired or (type(error) is NoSuchObject and error.__cause__ is None):
-                raise LOST_BY[type(error)](text) from None
             if type(error) is RuntimeError and "is_not_held" in vars(error):
                 raise GrantLost(text) from None
             raise

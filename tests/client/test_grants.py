@@ -150,6 +150,8 @@ def test_a_block_whose_session_or_object_ended_says_so(
     with pytest.raises(GrantLost) as caught:
         run(getattr(held, kind.block)(), end)
     assert isinstance(pickle.loads(pickle.dumps(caught.value)), cause)
+    assert "GrantLost" in caught.typename  # The last line of a traceback shows this name.
+    assert str(caught.value).startswith(f"{held!r} was no longer held")
 
 
 @each_of(lambda kind: "ttl" in kind.calls.parameters)
