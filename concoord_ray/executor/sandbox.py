@@ -39,8 +39,9 @@ class Sandbox:
         self._functions = {**CLOCK_FUNCTIONS, **CHANCE_FUNCTIONS}
         #: The ``id`` of each bound method among the patches.
         self._bound: set[int] = set()
-        #: The size of ``sys.modules`` at the last search for bound methods and for generators.
-        self._n_modules = 0
+        #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
+        #: size alone would miss a module that has taken the place of another.
+        self._modules: tuple[int, object] = 0, None
         #: The generators to seed before user code runs, by their places.
         self._generators: dict[str, tuple[Any, Seeding]] = {}
         #: The states that they had before they were first seeded, to be put back on leaving.
@@ -110,8 +111,9 @@ class Sandbox:
                 self._patches.append(Redirect(function, self._functions.pop((module, name))))
                 if module is random:
                     self._patches.append(redirect_drawing(function))
-        if len(sys.modules) != self._n_modules:
-            self._n_modules = len(sys.modules)
+        modules = len(sys.modules), _last_module()
+        if modules != self._modules:
+            self._modules = modules
             self._add_generators(well_known())
             for method in bound_clocks():
                 if id(method) not in self._bound:
@@ -155,6 +157,14 @@ class Sandbox:
         new = self._add_generators([*well_known(), *(each for module in imported for each in share(module))])
         if new and (call := sandboxed_call()) is not None:
             self._seed(call, new)
+
+
+def _last_module() -> object:
+    """Return the module that was imported last, or None if another thread is just importing one."""
+    try:
+        return next(reversed(sys.modules.values()))
+    except RuntimeError:
+        return None
 
 
 #: The patches are those of the process, so there is one sandbox.

@@ -455,6 +455,10 @@ def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
         thread.join()
         return seen
 
+    with monkeypatch.context() as patch:  # The sandbox has last seen just as many modules.
+        patch.setitem(sys.modules, "another_model", type(sys)("another_model"))
+        with local():
+            concoord.replicated(Runner).remote()
     model = type(sys)("an_installed_model")
     vars(model)["now"] = dt.datetime.now
     monkeypatch.setitem(sys.modules, model.__name__, model)
