@@ -84,6 +84,7 @@ from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
+from concoord_ray.store.group_data import saving
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
@@ -286,7 +287,8 @@ class StateMachine:
         state = self.state
         self.calls.marker.entry = AFTER_ENTRIES
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
-        report = checkpoint(state, samples_all=samples_all)
+        with saving(self.calls):
+            report = checkpoint(state, samples_all=samples_all)
         if state.edition == EDITION:  # Else some replies may have been digested by an earlier release, in its own way.
             self.calls.applied.digests.append(report)
 
@@ -542,10 +544,10 @@ class StateMachine:
         """
         calls, before = self.calls, self.state
         state = snapshot.read(data, before.ensemble, calls)
-        if load:
-            snapshot.load(state, calls, skip)
         state.last_token = max(state.last_token, self._first_token)
         calls.state, calls.may_have_timers, calls.touched = state, True, {}
+        if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
+            snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)

@@ -21,6 +21,7 @@ import marshal
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn
@@ -424,7 +425,7 @@ class Writer:
     def _pickle(self, pickler: _DataPickler, group: Group, value: Any) -> ChunkedBytes:
         mark(next(iter(group.objects)), "__getstate__", FaultKind.PICKLING)
         pickler.exports = self._exports_of(group.codes)
-        with deep_stack():
+        with deep_stack(), saving(self.effects):
             return pickler.write(group, value)
 
     def _exports_of(self, codes: tuple[Code, ...]) -> _Exports:
@@ -460,7 +461,7 @@ class Writer:
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
         for name in (*changed, *self.referred[code.id]):
-            with deep_stack():
+            with deep_stack(), saving(self.effects):
                 copies[name] = bytes(pickler.write(user, parts.values[name]))
         return msgspec.structs.replace(stored, changed=changed, copies=copies)
 
@@ -479,7 +480,7 @@ class Writer:
             _DroppingCode(self.dropped, pickled, is_of_group) if drops else _StoredCodePickler(pickled, is_of_group)
         )
         try:
-            with deep_stack():
+            with deep_stack(), saving(self.effects):
                 pickler.dump((code.cls, list(code.classes.values())))
             if pickler.restores_itself and not drops:
                 ClassTable({}).load(bytes(pickled))
@@ -507,30 +508,40 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 
 
-class _Loading(ReadOnlyEffects):
-    """The effects for user code that runs while data are unpickled.
+class _Pickling(ReadOnlyEffects):
+    """The effects for user code that runs while data are pickled, unpickled or compared. It must not change anything.
 
-    Such code must not change anything or ask for the time, because each replica unpickles at a different moment.
+    Each replica does that at other moments, so its own clocks would change the state, as when a cache drops its expired
+    entries in ``__setstate__``. The wall clock is therefore the state's, and the monotonic clock is at its beginning.
     """
+
+    def __init__(self, effects: Effects) -> None:
+        super().__init__(effects, is_in_log=False)
+        self.on_user_code = lambda _: None
+
+    @property
+    @override
+    def time_ns(self) -> int:
+        return 0 if self.is_sandboxed else self._effects.time_ns
 
     @property
     @override
     def wall_ns(self) -> int:
-        self._refuse("ask for the time")
-
-    @property
-    @override
-    def is_sandboxed(self) -> bool:
-        return False
+        return self._effects.wall_ns if self.is_sandboxed else self._refuse("ask for the time")
 
     @override
     def _refuse(self, what: str) -> NoReturn:
-        raise TypeError(f"__setstate__ cannot {what}: it runs outside the log")
+        raise TypeError(f"__getstate__ and __setstate__ cannot {what}: they run outside the log")
 
 
 def loading(effects: Effects, object_id: int) -> entered:
     """Return the context in which to unpickle a group. Primitives created in that context belong to ``object_id``."""
-    return entered(CallContext(_Loading(effects), 0, 0, "", object_id))
+    return entered(CallContext(_Pickling(effects), 0, 0, "", object_id))
+
+
+def saving(effects: Effects) -> AbstractContextManager[object]:
+    """Return the context in which to pickle or compare objects. It has the same clocks as ``loading``."""
+    return loading(effects, 0) if effects.is_sandboxed else nullcontext()
 
 
 def _made_by(unpickler: Any) -> Iterable[Any]:

@@ -263,6 +263,38 @@ def test_reads_draw_fresh_values_and_shift_nothing() -> None:
     assert are_distinct(first, second, *client.call(diary, "all"))
 
 
+class Expiring:
+    """Reads the clocks when it is pickled and unpickled, as ``cachetools.TTLCache`` does."""
+
+    def __init__(self) -> None:
+        self.ends = [time.time() + 600, time.monotonic() + 600]
+
+    def __getstate__(self) -> list[float]:
+        return [self.ends[0], self.ends[1] - time.monotonic(), time.time()]
+
+    def __setstate__(self, state: list[float]) -> None:
+        self.ends = [state[0] if time.time() < state[0] else 0.0, state[1] + time.monotonic()]
+
+    def left(self) -> list[float]:
+        return [self.ends[0] - time.time(), self.ends[1] - time.monotonic()]
+
+
+def test_the_clocks_of_a_replica_do_not_reach_a_snapshot_an_upgrade_or_a_comparison() -> None:
+    log = SandboxedLog()
+    client = log.open(ttl_s=600)
+    expiring = client.create(Expiring)
+    log.pass_time(100)
+    assert client.call(expiring, "left") == [500, 500]
+    client.upgrade(expiring, Expiring, lambda _: None, force=True)
+    assert client.call(expiring, "left") == [500, 500]
+    with SANDBOX:
+        for machine in log.machines:
+            machine.apply_batch(machine.next_slot, Batch(0, 0, (), edition=EDITION, compares=True))
+    first, second = (machine.take_applied().digests for machine in log.machines)
+    assert first == second
+    assert first[0].objects
+
+
 class Fickle:
     """A value that draws when it is compared."""
 
