@@ -33,7 +33,7 @@ from concoord_ray.pickling import generators
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.pickling.libraries import READERS, Items, counts_as
-from concoord_ray.pickling.versions import goes_by_value
+from concoord_ray.pickling.versions import goes_by_value, name_of
 from concoord_ray.runtime.introspection import identity, summary_of, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
 
@@ -263,7 +263,8 @@ class _ExactWalk(_ContentWalk, WholeWalk):
         if name != cls.__name__:
             return str(name)
         module = str(cls.__module__).replace("__mp_main__", "__main__")  # A script has that name in multiprocessing.
-        return f"{module}.{name}"
+        nested = name_of(cls).partition(":")[2] if goes_by_value(cls) else cls.__qualname__
+        return f"{module}.{nested}"
 
     @override
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:

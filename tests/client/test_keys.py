@@ -56,6 +56,23 @@ def fingerprint(value: Any) -> bytes:
     return call_key("a key", MAP, "set", ("k", value), {}).fingerprint
 
 
+class Deposit:
+    @dataclass
+    class Request:
+        amount: int
+
+
+class Withdrawal:
+    @dataclass
+    class Request:
+        amount: int
+
+
+def test_nested_classes_with_one_name_are_told_apart() -> None:
+    assert fingerprint(Deposit.Request(5)) != fingerprint(Withdrawal.Request(5))
+    assert fingerprint(Deposit.Request) != fingerprint(Withdrawal.Request)
+
+
 def cycle() -> dict[str, Any]:
     made: dict[str, Any] = {}
     made["self"] = made
