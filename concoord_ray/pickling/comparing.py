@@ -20,6 +20,7 @@ import dis
 import enum
 import hashlib
 import math
+import re
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -42,6 +43,7 @@ _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+_LAZY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 
 
 class Unreadable(ValueError):
@@ -68,7 +70,7 @@ class _ContentWalk(Walk):
         if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
             return [place]
         if identity(cls) not in self._readers:
-            self._readers[identity(cls)] = _reader_of(cls)
+            self._readers[identity(cls)] = _reader_of(counts_as(cls))
         if (read := self._readers[identity(cls)]) is not None:
             return read(value)
         if kind.base in COLLECTIONS:
@@ -195,6 +197,15 @@ class Sampler(_ContentWalk):
     @override
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
         return _or_nothing(self.contents, value, kind) if budget else []
+
+    @override
+    def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
+        """Leave out also the cached properties that a library makes with a decorator of its own, as PyTorch does."""
+        for members in map(vars, type(value).__mro__[:-1]) if type(state) is dict else ():
+            for name in state.keys() & members.keys():
+                if _LAZY.search(type_name(type(members[name]))):
+                    kind = kind._replace(cached=kind.cached | {name})
+        return super()._attributes(value, state, kind)
 
     @override
     def _add_entries(self, base: str, value: Any, budget: int) -> int:

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
+from concoord_ray.pickling.versions import CommandCache, LruCache
 from concoord_ray.runtime.introspection import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
@@ -41,7 +42,7 @@ def counts_as(cls: type) -> type:
         return cls.__mro__[1]
     if name.startswith("numpy.") and issubclass(cls, number := sys.modules["numpy"].number):
         return cast(type, number)  # Its dtype says which. A pickle turns a ``longlong`` into an ``int64``.
-    return cls
+    return LruCache if cls is CommandCache else cls  # A pickle turns the one into the other.
 
 
 def _hashed(memory: Any) -> bytes:
@@ -134,6 +135,11 @@ def _tensor(value: Any) -> list[Any]:
         return _hashed((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
 
     return [*about, Items(tensor.numel(), cut, _NUMBERS)]
+
+
+def _optimizer(value: Any) -> list[Any]:
+    """Read an optimizer, with the default that its ``__setstate__`` adds if it is missing."""
+    return [{"differentiable": False, **value.defaults}, value.state, value.param_groups]
 
 
 def _unravelled(indexes: Any, shape: tuple[int, ...]) -> tuple[Any, ...]:
@@ -243,12 +249,14 @@ def _arrow_items(part: Any) -> list[Any]:
 #: The reader for each class and its subclasses, by the package and the name of the class. Versions of a package
 #: keep their classes in different modules.
 READERS: dict[str, Callable[[Any], list[Any]]] = {
+    "functools._lru_cache_wrapper": lambda cached: [cached.__wrapped__],
     "builtins.bytearray": _buffer,
     "array.array": _buffer,
     "numpy.ndarray": _array,
     "numpy.generic": _array,
     "numpy.MaskedArray": _masked_array,
     "torch.Tensor": _tensor,
+    "torch.Optimizer": _optimizer,
     "pandas.DataFrame": _frame,
     "pandas.Series": _series,
     "pandas.Index": _index,

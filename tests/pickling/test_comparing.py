@@ -152,6 +152,7 @@ def tensors() -> Iterator[Any]:
             torch.nn.init.constant_(each, weight)
         model(torch.eye(2)).sum().backward()
         yield from (model, model.state_dict(), torch.Generator().manual_seed(weight))
+        yield torch.optim.Optimizer(model.parameters(), {"lr": 1})
 
 
 @functools.cache
@@ -241,6 +242,20 @@ def test_the_values_of_the_standard_library_are_told_apart_and_survive_a_snapsho
     values = different()
     assert len(set(map(sampled, values))) == len(values)
     assert list(map(sampled, values)) == list(map(sampled, different()))
+
+
+def test_a_cache_in_an_attribute_counts_as_its_function() -> None:
+    cached = functools.lru_cache(lambda number: number)
+    assert sampled(cached) == sampled(restored(cached))
+    assert fingerprint(cached) != fingerprint(functools.lru_cache(lambda number: -number))
+
+
+def test_a_read_that_fills_a_lazy_property_of_pytorch_changes_no_digest() -> None:
+    torch = pytest.importorskip("torch")
+    dice = torch.distributions.Categorical(torch.ones(6))
+    before = sampled(dice)
+    dice.entropy()
+    assert sampled(dice) == before != sampled(torch.distributions.Categorical(torch.arange(6.0)))
 
 
 def test_what_lies_under_a_missing_item_does_not_count() -> None:
