@@ -112,7 +112,7 @@ def _numpy_items(items: Any) -> Any:
 
 
 def _tensor(value: Any) -> list[Any]:
-    """Read a tensor. Its ``grad`` is left out, as it is in a pickle."""
+    """Read a tensor. Its ``grad`` is left out, as it is in an argument's pickle."""
     about = [str(value.dtype), str(value.layout), str(value.device), value.requires_grad, vars(value) or None]
     torch, tensor = sys.modules["torch"], value.detach()
     if tensor.is_nested:

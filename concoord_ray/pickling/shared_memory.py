@@ -8,7 +8,8 @@ that is not possible, pickling the array view raises TypeError.
 - **NumPy arrays.** The base array is written once, and is restored as an array that owns its memory and has the same
   strides, so that ``resize`` and ``reshape`` behave as before. An array on other memory, such as a mapped file, is
   written as a copy. It is refused if anything else in the state may change that memory.
-- **PyTorch tensors** keep sharing their storage. A tensor that shares its storage with a NumPy array is refused.
+- **PyTorch tensors** keep sharing their storage, and keep their ``grad``, which pickle would drop. A tensor that shares
+  its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
 - **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
 - A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences need
@@ -109,6 +110,8 @@ class Memories:
     def reducer_of(self, kind: type) -> Reducer | None:
         """Return the reducer for a type; None if the type shares no memory, or has a user's own ``__reduce__``."""
         names = {type_name(base) for base in kind.__mro__}
+        if "torch.Tensor" in names:
+            return _reduce_tensor
         if "torch.storage.TypedStorage" in names:
             return _reduce_typed_storage
         if "torch.storage.UntypedStorage" in names:
@@ -197,6 +200,20 @@ class Memories:
 
 def _is_numpys(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == "numpy"
+
+
+def _reduce_tensor(tensor: Any) -> Any:
+    """Reduce a tensor with its gradient, which one call may compute and a later one may use."""
+    reduced, grad = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL), tensor.grad if tensor.is_leaf else None
+    # After an assignment to ``data`` the gradient may not fit any more. PyTorch would refuse it then.
+    if grad is None or len(reduced) > 2 or (grad.shape, grad.dtype) != (tensor.shape, tensor.dtype):
+        return reduced
+    return *reduced, grad, None, None, _set_grad
+
+
+@stored("set_grad")
+def _set_grad(tensor: Any, grad: Any) -> None:
+    tensor.grad = grad
 
 
 def _reduce_typed_storage(storage: Any) -> Any:

@@ -231,6 +231,26 @@ def test_restored_tensors_share_their_storage() -> None:
         assert "shares memory" in str(error(RestoredLog().open().ask(creation(Holder, made, through_view))))
 
 
+def test_restored_tensors_keep_their_gradients() -> None:
+    torch = pytest.importorskip("torch")
+
+    class Trainer:
+        def __init__(self) -> None:
+            self.weights = [torch.nn.Parameter(torch.ones(1)), torch.ones(1, requires_grad=True)]
+
+        def accumulate(self) -> list[float]:
+            self.loss = (2 * self.weights[0] + 3 * self.weights[1]).sum()
+            self.loss.backward()
+            return [each.grad.item() for each in self.weights]
+
+    log = RestoredLog()
+    client = log.open()
+    trainer = client.create(Trainer)
+    client.call(trainer, "accumulate")
+    log.restore()
+    assert client.call(trainer, "accumulate") == [4, 6]
+
+
 REFUSED: dict[str, Callable[[], Any]] = {
     "memoryview": lambda: memoryview(bytearray(8)),
     "dict_keys": lambda: mapping().keys(),
