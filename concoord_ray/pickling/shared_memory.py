@@ -149,7 +149,7 @@ class Memories:
             return _owning_array, (type(value), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
         offset = _start_address(plain) - _start_address(memory)
         made = type(value), owner, plain.dtype, offset, plain.shape, plain.strides, may_write
-        return _array_view, made, attributes, None, None, _set_attributes
+        return _array_view, made, attributes, None, None, set_attributes
 
     def _reduce_alone(self, value: Any, plain: Any) -> Any:
         """Reduce an array to a copy, as NumPy does. This is for arrays whose base cannot be pickled."""
@@ -301,7 +301,7 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
         if type(contents) is bytearray:
             contents.clear()  # Free the memory now: the unpickler keeps ``contents`` until it finishes.
     made.flags.writeable = may_write
-    _set_attributes(made, attributes)
+    set_attributes(made, attributes)
 
 
 @stored("array_view")
@@ -338,6 +338,7 @@ def _view_of_objects(memory: Any, dtype: Any, offset: int, shape: tuple[int, ...
 
 
 @stored("set_attributes")
-def _set_attributes(made: Any, attributes: dict[str, Any] | None) -> None:
+def set_attributes(made: Any, attributes: dict[str, Any] | None) -> None:
+    """Give an unpickled object its attributes, without calling its ``__setstate__``."""
     if attributes:
         vars(made).update(attributes)

@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from operator import attrgetter
 from pkgutil import resolve_name
+from random import SystemRandom
 from types import CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -52,6 +53,7 @@ from concoord_ray.pickling.cloudpickle_private import (
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.pickling.fields import as_instance_of, known_fields
+from concoord_ray.pickling.shared_memory import set_attributes
 from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.pickling.versions import (
     LruCache,
@@ -165,6 +167,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if kind.__name__ in generators.TYPE_NAMES:
             place = generators.place_of(obj)
             return NotImplemented if place is None else (resolve_name, (place,))
+        if kind is SystemRandom:  # It refuses to be pickled, and ``from secrets import choice`` refers to one.
+            return kind, (), vars(obj), None, None, set_attributes
         if kind is ModuleType:
             return import_module, (obj.__name__,)
         if kind is not LruCache:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import choice
 from random import random as fraction
+from secrets import randbits
 from time import monotonic
 from typing import Any
 
@@ -97,6 +98,7 @@ def drawn() -> list[Any]:
     return [
         uuid.uuid4().hex,
         secrets.token_hex(),
+        randbits(64),
         os.urandom(9),
         random.SystemRandom().random(),
         random.random(),
@@ -217,6 +219,7 @@ class Diary:
     def __init__(self) -> None:
         self.pages = [drawn()]
         self.generators: list[Any] = [random.Random(), np.random.default_rng(), vars(np.random.mtrand)["_rand"], random]
+        self.generators.append(random.SystemRandom())
         self.clocks: list[Any] = [time.time, dt.datetime.now, monotonic]
 
     def write(self, *given: list[Any]) -> list[Any]:
