@@ -14,6 +14,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Hashable
+from time import monotonic_ns, sleep  # A test may put mocks into the module.
 
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.errors import ConcoordError
@@ -49,7 +50,7 @@ class _Polling:
 
     def note(self, answer: Hashable) -> None:
         """Record a question with its answer."""
-        now_ns, key = time.monotonic_ns(), hash(answer)
+        now_ns, key = monotonic_ns(), hash(answer)
         if key in self._answers:
             self._n_repeats += 1
         else:
@@ -70,7 +71,7 @@ class _Polling:
     def is_over(self) -> bool:
         """Return whether nobody polls."""
         has_begun = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
-        return not has_begun or time.monotonic_ns() > self._overdue_ns
+        return not has_begun or monotonic_ns() > self._overdue_ns
 
 
 class Clock:
@@ -166,10 +167,10 @@ class Clock:
     def _run(self) -> None:
         while not self._is_closed:
             self._bell.get()
-            looked_ns = time.monotonic_ns()
+            looked_ns = monotonic_ns()
             while self._waits and not self._is_closed:
-                time.sleep(_POLL_S)
-                before_ns, looked_ns = looked_ns, time.monotonic_ns()
+                sleep(_POLL_S)
+                before_ns, looked_ns = looked_ns, monotonic_ns()
                 try:
                     with self._moving:
                         self._count(min(looked_ns - before_ns, _LONGEST_POLL_NS))

@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
@@ -145,3 +146,10 @@ def test_a_timer_that_raises_during_a_wait_is_logged(
     assert concoord.Event.remote().wait(0.02) is False
     concoord_local.advance(0)  # This waits for the clock's thread.
     assert "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_the_clock_does_not_use_the_mocks_of_a_test() -> None:
+    with mock.patch("time.sleep") as sleep, mock.patch("time.monotonic_ns", return_value=5):
+        assert not ray.get(concoord.Event.remote().wait.remote(timeout=0.02), timeout=PATIENCE_S)
+    sleep.assert_not_called()
