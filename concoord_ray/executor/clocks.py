@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, timezone, tzinfo
 from functools import partial
-from types import BuiltinFunctionType, ClassMethodDescriptorType
+from types import BuiltinFunctionType, ClassMethodDescriptorType, MethodType
 from typing import Any
 
 from concoord_ray.executor.askers import asker
@@ -90,6 +90,10 @@ class _LookedUp(partial[Any]):
 
     __self__: Any
     __name__: str
+
+    def __get__(self, instance: Any, _: type | None = None) -> Any:
+        """As a class attribute, bind only if the method is not bound yet. ``partial`` depends on Python's version."""
+        return self if instance is None or len(self.args) > 1 else MethodType(self, instance)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (self.__self__, self.__name__)

@@ -179,6 +179,15 @@ def test_clocks_show_the_time_of_the_log_in_utc() -> None:
     assert {text: run(eval(f"lambda: {text}", globals())) for text in CLOCKS} == CLOCKS
 
 
+def test_a_replaced_method_can_be_a_class_attribute() -> None:
+    def seconds() -> float:
+        members = {"clock": dt.datetime.now, "seconds": dt.datetime.timestamp}
+        moment = type("Moment", (dt.datetime,), members)(1970, 1, 2)
+        return float(moment.clock().timestamp() - moment.seconds())
+
+    assert runner()(seconds) == 1_600_000_001 - 86_400
+
+
 def test_wrong_arguments_raise_as_usual() -> None:
     def errors() -> list[str]:
         found = []
