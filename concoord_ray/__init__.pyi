@@ -63,11 +63,11 @@ from concoord_ray.objects.locks import Condition as Condition
 from concoord_ray.objects.locks import Election as Election
 from concoord_ray.objects.locks import Lock as Lock
 from concoord_ray.objects.locks import RLock as RLock
-from concoord_ray.objects.locks import RWLock as RWLock
 from concoord_ray.objects.queues import LifoQueue as LifoQueue
 from concoord_ray.objects.queues import PriorityQueue as PriorityQueue
 from concoord_ray.objects.queues import Queue as Queue
 from concoord_ray.objects.rate_limiter import RateLimiter as RateLimiter
+from concoord_ray.objects.rwlock import RWLock as RWLock
 from concoord_ray.objects.semaphores import BoundedSemaphore as BoundedSemaphore
 from concoord_ray.objects.semaphores import Semaphore as Semaphore
 from concoord_ray.objects.values import AtomicLong as AtomicLong

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from concoord_ray.objects import events, locks, queues, rate_limiter, semaphores, work_queue
+from concoord_ray.objects import events, locks, queues, rate_limiter, rwlock, semaphores, work_queue
 from concoord_ray.objects.locks import DMultiLock as DMultiLock
 
 DBoundedSemaphore = semaphores.BoundedSemaphore
@@ -14,7 +14,7 @@ DPriorityQueue = queues.PriorityQueue
 DQueue = queues.Queue
 DRateLimiter = rate_limiter.RateLimiter
 DRLock = locks.RLock
-DRWLock = locks.RWLock
+DRWLock = rwlock.RWLock
 DSemaphore = semaphores.Semaphore
 DWorkQueue = work_queue.WorkQueue
 
