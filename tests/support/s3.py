@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import socket
@@ -21,8 +22,16 @@ _SERVICES = ("master", "volume", "filer", "s3")
 
 
 def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as held:
-        return [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+    """Return ports below the ephemeral ones, which any connection could take while the server is down."""
+    return list(itertools.islice(filter(_is_free, range(20_000 + os.getpid() % 1000 * 10, 32_000)), count))
+
+
+def _is_free(port: int) -> bool:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 class S3Server:
