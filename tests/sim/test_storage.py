@@ -43,7 +43,7 @@ from tests.sim.storage_faults import (
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS
-from tests.support.seeds import simulator_seeds
+from tests.support.seeds import SEED, simulator_seeds
 
 #: Least number of events in every CI run, per hundred seeds.
 SEEN = {
@@ -69,6 +69,8 @@ def test_consensus_on_real_files_keeps_all_invariants() -> None:
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
     assert summary.seeds == SEEDS
+    if SEED:  # Fresh seeds may lack a rare fault by chance.
+        return
     rare = {name: summary.counts[name] for name, least in SEEN.items() if summary.counts[name] * 100 < least * SEEDS}
     assert not rare, "this hardly happens: the storm proves nothing about it"
 
