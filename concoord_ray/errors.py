@@ -86,6 +86,8 @@ LOST_BY: dict[type, type[GrantLost]] = {
     NoSuchObject: _GrantLostWithObject,
     OutcomeUnknown: _GrantLostPerhaps,
 }
+for _kind in LOST_BY.values():  # Logs and metrics that go by an error's name get the public one.
+    _kind.__name__ = GrantLost.__name__
 
 
 def not_held(text: str) -> RuntimeError:

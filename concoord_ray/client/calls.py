@@ -295,7 +295,7 @@ def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
 def portable(ending: Ending) -> Result:
     """Return how a call ended, in a form that any process can decode."""
     if not isinstance(ending, Reply):
-        ending = Reply(0, 0, REFUSED, encode_message(Refusal(type(ending.error).__name__, str(ending.error))))
+        ending = Reply(0, 0, REFUSED, encode_message(Refusal(type(ending.error).__qualname__, str(ending.error))))
     return Result(ending.outcome, ending.payload, b"" if ending.outcome is PLAIN else pickle.dumps(make_handle))
 
 

@@ -13,6 +13,7 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.api.handle import Handle
 from concoord_ray.client import calls
+from concoord_ray.client.session import Failed
 from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld, OutcomeUnknown, SessionExpired
 from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
@@ -150,6 +151,9 @@ def test_a_block_whose_session_or_object_ended_says_so(
     with pytest.raises(GrantLost) as caught:
         run(getattr(held, kind.block)(), end)
     assert isinstance(pickle.loads(pickle.dumps(caught.value)), cause)
+    assert type(caught.value).__name__ == "GrantLost"
+    sent = calls.portable(Failed(0, 0, caught.value))
+    assert type(calls.error_of(sent.outcome, sent.payload, calls.make_handle)) is type(caught.value)
     assert "GrantLost" in caught.typename  # The last line of a traceback shows this name.
     assert str(caught.value).startswith(f"{held!r} was no longer held")
 

@@ -110,7 +110,7 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     found["kill-session"] = shown(cluster, "kill-session", session)
     assert found["kill-session"]["used"][0]["name"] == "stuck"
     assert ray.get(waiting, timeout=TIMEOUT_S) is True, "the next in line has it"
-    assert ray.get(worker.release.remote(lock)) == "SessionExpired"
+    assert ray.get(worker.release.remote(lock)) == "GrantLost"
     again = run(cluster, "kill-session", session)
     assert (again.returncode, again.stdout) == (2, "")
     assert "There is no session" in again.stderr

@@ -8,7 +8,7 @@ import pkgutil
 from collections.abc import Iterator
 
 import concoord_ray as concoord
-from concoord_ray.errors import LOST_BY, ConcoordError
+from concoord_ray.errors import ConcoordError
 
 #: Errors that never reach users, and the code that handles them.
 INSIDE = {
@@ -39,7 +39,7 @@ def kinds(of: type[ConcoordError] = ConcoordError) -> Iterator[type[ConcoordErro
 
 def test_errors_that_can_reach_users_are_exported() -> None:
     named = {kind.__name__ for kind in kinds() if getattr(concoord, kind.__name__, None) is kind}
-    assert {kind.__name__ for kind in kinds()} == named | INSIDE.keys() | {kind.__name__ for kind in LOST_BY.values()}
+    assert {kind.__name__ for kind in kinds()} == named | INSIDE.keys()
     assert not named & INSIDE.keys()
     assert named <= set(concoord.__all__)
 
