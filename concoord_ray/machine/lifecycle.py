@@ -219,7 +219,7 @@ class Lifecycle:
                     yield session.id
             return
         if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
-            primitives.append(record.instance)
+            primitives += (record.instance, *record.instance._lenders())
         yield from (held.owner.session for each in primitives for held in each._held()[1])
 
     def no_room(self, more: int = 1) -> Answer | None:

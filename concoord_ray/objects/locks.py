@@ -843,9 +843,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     # The hooks of ``Primitive``.
 
     @override
-    def _held(self) -> tuple[int, Iterable[Held]]:
-        """Return the grant of a lock that is another object. A lock within this object reports its grant itself."""
-        return (0, ()) if self._lock.object_id == self.object_id else self._lock._held()
+    def _lenders(self) -> Iterable[Primitive]:
+        return (self._lock,)
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:

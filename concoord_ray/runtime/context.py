@@ -243,6 +243,10 @@ class Primitive:
         """Return the number of grants that are held, and a report on each grant, the oldest first."""
         return 0, ()
 
+    def _lenders(self) -> Iterable[Primitive]:
+        """Return the other primitives whose grants callers get through this one, such as the lock of a condition."""
+        return ()
+
     def _wait_queues(self) -> Iterable[Waiters]:
         """Return the queues of waiting calls."""
         return ()
