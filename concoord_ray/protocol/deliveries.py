@@ -34,7 +34,7 @@ class Delivery(Generic[T_co]):
 
 def receipt_of(value: Any) -> Any:
     """Return the receipt of a delivery, the ids of a collection of dead letters, and any other value unchanged."""
-    if isinstance(value, (list, tuple, set)):
+    if type(value) in (list, tuple, set):  # Not a subclass: the placeholder for an ObjectRef is a named tuple.
         return [each.id if isinstance(each, DeadLetter) else each for each in value]
     return value.receipt if isinstance(value, Delivery) else value
 
