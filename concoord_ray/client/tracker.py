@@ -89,10 +89,6 @@ logger = logging.getLogger(__name__)
 IDLE_TICKS = 3
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
-#: When a run with an archive is stopped: the shortened lease that a client asks for, and how long the client waits for
-#: the log to confirm that lease.
-_LAST_LEASE_S = 2.0
-_LEAVE_TIMEOUT_S = 1.0
 
 #: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The remaining time allows for
 #: late timers, and for waking the caller.
@@ -180,18 +176,12 @@ class CallTracker(LeaderClient):
         #: has not confirmed its cancellation.
         self._timed_out: dict[PendingCall, float] = {}
         self._retry_at_s = 0.0
-        #: During a shutdown, when to end the calls that are still unanswered.
-        self._gone_at_s: float | None = None
 
     # Steps that callers hand to the loop.
 
     def begin(self, call: PendingCall) -> None:
         """Start a ``NEW`` call. It may be a call that ``FastPath`` has already tried to send, and has not finished."""
-        is_refused = self._gone_at_s is not None and not (call.flags & GIVES_BACK or type(call.command) is CloseSession)
-        if is_refused and call.state is NEW:
-            call.fail(self.closed_error(may_have_run=call.may_be_sent))
-            self._finish(call)
-        elif call.state is NEW:
+        if call.state is NEW:
             if call.deadline_s is not None:
                 self.set_timer(call)
             if call.wait_s is not None:
@@ -559,24 +549,6 @@ class CallTracker(LeaderClient):
             self._must_report_loss = False
         return is_harmless
 
-    def _leave(self) -> None:
-        """Refuse new calls and end the unfinished ones, since this cluster's run is being stopped.
-
-        With an archive the session outlives the run, so callers in the next cluster would wait long for its locks. The
-        client therefore first shortens its lease, and waits up to ``_LEAVE_TIMEOUT_S`` for the reply to that
-        ``SetLease``. That reply comes after the replies to the calls in flight.
-        """
-        if self.is_gone:
-            return
-        if not self._config.archive or self.session_id is None or self.requests.leader is None:
-            self.gone()
-            return
-        call = PendingCall(SetLease(int(min(self._lease_s(), max([_LAST_LEASE_S, *self.leases])) * 1e9)))
-        call.on_end = lambda _: setattr(self, "_gone_at_s", 0.0)
-        self._send(call)
-        self.is_gone, self._gone_at_s = True, time.monotonic() + _LEAVE_TIMEOUT_S
-        self.perform()
-
     def gone(self) -> None:
         """End all unfinished calls and stop, since the ensemble no longer exists."""
         self._session, self.is_gone = None, True
@@ -593,9 +565,6 @@ class CallTracker(LeaderClient):
 
     @override
     def tick(self, now_s: float) -> None:
-        if self._gone_at_s is not None and now_s >= self._gone_at_s:
-            self.gone()
-            return
         taken = [call for call in self._answered.copy() if call.is_taken]
         self._on_tick()  # Its finalizers may cancel calls in ``taken``.
         for call in taken:
@@ -646,7 +615,7 @@ class CallTracker(LeaderClient):
             super().receive(source, messages)
         elif ShuttingDown() in messages:
             self.gateway.served_by(source)
-            self._leave()
+            self.gone()
         elif Serving() in messages:
             self.gateway.served_by(source)
 
