@@ -45,6 +45,7 @@ nav:
       - docs/tools.md
   - How to run it:
       - docs/running.md
+      - docs/shared-cluster.md
       - docs/keeping-state.md
       - docs/undo.md
       - docs/placement.md

@@ -45,6 +45,7 @@ from concoord_ray.cluster.members import (
     is_cluster_ending,
     missing_nodes,
     resize,
+    shut_down_error,
     stop,
 )
 from concoord_ray.cluster.records import NameRecord, Phase, Plan, Run
@@ -74,7 +75,7 @@ from concoord_ray.protocol.reports import (
     decode_uses,
     decode_wait_graph,
 )
-from concoord_ray.ray_private import is_worker
+from concoord_ray.ray_private.worker import is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
 from concoord_ray.runtime.typed import Family, Typed
 
@@ -89,11 +90,18 @@ _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class Ensemble:
-    """A running ensemble. It outlives this process, as long as Ray runs."""
+    """A running ensemble. It outlives this process, as long as Ray runs.
+
+    This object stops or resizes only the run that ``init`` has started or found. After a shutdown or a recovery, use
+    the object that the next ``init`` or ``recover`` returns, even if the state and the id are the same.
+    """
+
+    _run_id = ""  # Release 0.1.0 has pickled these objects without one.
 
     def __init__(self, plan: Plan) -> None:
         # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
         self._name, self._id, self._config = plan.name, plan.ensemble, plan.config
+        self._run_id = plan.run_id
 
     def __repr__(self) -> str:
         return f"<concoord ensemble {self.name!r} {self.id}>"
@@ -114,8 +122,13 @@ class Ensemble:
         return self._config
 
     def status(self) -> EnsembleStatus:
-        """Return the state of the ensemble and its members, as ``concoord.status`` does."""
-        return status(self.name)
+        """Return the state of the ensemble and its members, as ``concoord.status`` does.
+
+        Raises ConfigurationError if no ensemble with this ``id`` runs.
+        """
+        if (found := status(self.name)).id != self.id:
+            raise shut_down_error(self.name)
+        return found
 
     def resize(
         self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
@@ -126,16 +139,32 @@ class Ensemble:
         interrupted. The resize is a view change: a majority of the old view agrees to the new one, and from then on
         only majorities of the new view count. Actors of removed members are stopped.
 
-        Raises ConfigurationError if the numbers are impossible, or Ray cannot place the new members: then nothing has
-        changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the new size by itself. If
-        several resizes run at once, the last one decides the size, and all of them wait for that size. Safe to repeat.
+        Raises ConfigurationError if the numbers are impossible, Ray cannot place the new members, or this run was shut
+        down: then nothing has changed. Raises CallTimeout after ``timeout_s``: then the ensemble continues towards the
+        new size by itself. If several resizes run at once, the last one decides the size, and all of them wait for that
+        size. Safe to repeat.
         """
         check_has_members("resize()")
-        return resize(self.name, self.id, replicas, acceptors, timeout_s)
+        if (plan := self._own_plan()) is None:
+            raise shut_down_error(self.name)
+        return resize(plan, replicas, acceptors, timeout_s)
 
-    def shutdown(self) -> None:
-        """Stop the ensemble, as ``concoord.shutdown`` does."""
-        shutdown(self.name)
+    def shutdown(self, *, force: bool = False, timeout_s: float = 120.0) -> None:
+        """Stop the ensemble, as ``concoord.shutdown`` does. No effect if this run has ended already."""
+        if (plan := self._own_plan()) is not None:
+            _shut_down(plan, force=force, timeout_s=timeout_s)
+
+    def _own_plan(self) -> Plan | None:
+        """Return the plan of this object's run, None if it has ended. A guest's run goes on in its takeover."""
+        plan = _find_plan(self.name)
+        return plan if plan is not None and self._run_id in (plan.run_id, plan.replaced_guest or None) else None
+
+
+def _find_plan(name: str) -> Plan | None:
+    """Return the plan of the run that has this name now, on Ray or in ``testing.local()``."""
+    if (local := stand_in()) is not None:
+        return local.running[name].plan if name in local.running else None
+    return records.find_plan(name) if ray.is_initialized() else None
 
 
 def init(
@@ -399,23 +428,24 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
     lacks**.
     """
-    if (local := stand_in()) is not None:
-        local.stop(or_default(name))
-    if local is not None or not ray.is_initialized():
-        return
     name = or_default(name)
-    plan = records.find_plan(name)
-    if plan is None or force:
+    if (plan := _find_plan(name)) is not None:
+        _shut_down(plan, force=force, timeout_s=timeout_s)
+    elif stand_in() is None:
         detach(name)
-    if plan is None:
-        return
-    if force:
+
+
+def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
+    if (local := stand_in()) is not None:
+        local.stop(plan.name)
+    elif force:
+        detach(plan.name)
         destroy(plan)
     else:
         stop(plan, time.monotonic() + timeout_s)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
-        logger.warning(text, name, plan.rescued)
+        logger.warning(text, plan.name, plan.rescued)
 
 
 def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
@@ -432,7 +462,7 @@ def status(name: str | None = None) -> EnsembleStatus:
     """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
     check_has_members("status()")
     name = or_default(name)
-    plan = records.find_plan(name) if ray.is_initialized() else None
+    plan = _find_plan(name)
     if plan is None:
         attachment_to(name)  # Raises an error that says why there is none.
         raise ConfigurationError(f"There is no ensemble called {name!r}.")

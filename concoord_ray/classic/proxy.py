@@ -156,10 +156,10 @@ def _until_s(timeout_s: float | None) -> float:
 def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        from concoord_ray import ray_private  # noqa: PLC0415
+        from concoord_ray.ray_private.worker import TASKS, is_worker  # noqa: PLC0415
 
-        if ray_private.is_worker():
-            name_callers_by(ray_private.TASKS)
+        if is_worker():
+            name_callers_by(TASKS)
     with _lock:
         for key, known in list(_connections.items()):
             if known.client.is_gone:

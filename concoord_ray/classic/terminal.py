@@ -650,7 +650,7 @@ class Terminal:
         replicas, acceptors = (count, None) if self.role is Role.REPLICA else (None, count)
         here = ray.get_runtime_context().get_node_id()
         timeout_s = max(1.0, until_s - time.monotonic())
-        resize(self.plan.name, self.plan.ensemble, replicas, acceptors, timeout_s, node=here)
+        resize(self.plan, replicas, acceptors, timeout_s, node=here)
 
 
 @contextlib.contextmanager

@@ -626,7 +626,7 @@ def _resize(options: argparse.Namespace) -> int:
         raise ConfigurationError("Say how many there should be: --replicas N, --acceptors N, or both.")
     connect(options.address)
     plan = existing_plan(options.name)
-    status = members.resize(plan.name, plan.ensemble, options.replicas, options.acceptors, options.timeout)
+    status = members.resize(plan, options.replicas, options.acceptors, options.timeout)
     print(f"Ensemble {options.name!r} has acceptors {len(status.acceptors)}, replicas {len(status.replicas)}.")
     return 0
 

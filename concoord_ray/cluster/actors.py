@@ -19,8 +19,7 @@ import os
 import shutil
 import threading
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
 
 import msgspec
@@ -39,14 +38,19 @@ from concoord_ray.net.links import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.ray_private import (
+from concoord_ray.ray_private.cluster import (
+    ACCELERATOR_LABEL,
+    GROUP_LABEL,
+    HEAD_RESOURCE,
+    NODE_LABEL,
     MonitorMode,
-    StoredValue,
     draining_nodes,
     is_gcs_in_memory,
     monitor_mode,
-    store_for_owner,
+    session_directory,
+    without_advice_on_groups,
 )
+from concoord_ray.ray_private.worker import StoredValue, store_for_owner
 from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, MembersChanged, gateway_index
 from concoord_ray.roles.participant import exit_broken
 from concoord_ray.roles.wire import Result
@@ -64,11 +68,6 @@ if TYPE_CHECKING:
 ROLE_MEMORY_BYTES = 1 << 20
 _BUNDLE_MEMORY_BYTES = 3 * ROLE_MEMORY_BYTES
 _BUNDLE = {"memory": float(_BUNDLE_MEMORY_BYTES)}
-_NODE_LABEL = "ray.io/node-id"
-#: The label that KubeRay, and whatever else manages groups of nodes, gives to each node.
-_GROUP_LABEL = "ray.io/node-group"
-#: The resource that only the head node has.
-_HEAD = "node:__internal_head__"
 
 
 def alive_nodes() -> dict[str, Any]:
@@ -82,7 +81,7 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     nodes, draining = alive_nodes(), draining_nodes() | records.drained_nodes()
     head_id = _head_of(nodes)
     mode = head_id and records.find_monitor_mode(head_id)
-    has_groups = any(_GROUP_LABEL in node["Labels"] for node in nodes.values())
+    has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
     ends_with_head = is_autoscaled and is_gcs_in_memory()
     return {
@@ -90,9 +89,9 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
             node_id,
             node["Labels"],
             has_room=can_hold_members(node),
-            has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get("ray.io/accelerator-type")),
-            is_head=_HEAD in node["Resources"],
-            may_scale_down=is_autoscaled and _HEAD not in node["Resources"],
+            has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get(ACCELERATOR_LABEL)),
+            is_head=HEAD_RESOURCE in node["Resources"],
+            may_scale_down=is_autoscaled and HEAD_RESOURCE not in node["Resources"],
             is_default_node=ends_with_head and node_id == head_id,
             is_draining=node_id in draining,
             has_failed=node_id in failed,
@@ -103,7 +102,7 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
 
 def _head_of(nodes: Mapping[str, Any]) -> str | None:
     """Return the id of the head node, None if there is none."""
-    return next((node_id for node_id, node in nodes.items() if _HEAD in node["Resources"]), None)
+    return next((node_id for node_id, node in nodes.items() if HEAD_RESOURCE in node["Resources"]), None)
 
 
 def look_for_autoscaler() -> bool:
@@ -114,14 +113,14 @@ def look_for_autoscaler() -> bool:
     head_id = _head_of(alive_nodes())
     if head_id is None or records.find_monitor_mode(head_id) is not None:
         return True
-    if (mode := monitor_mode()) is not None:
+    if (mode := monitor_mode(ray.get_runtime_context().get_session_name())) is not None:
         records.set_monitor_mode(head_id, mode)
     return mode is not None
 
 
 def on_head() -> dict[str, float]:
     """Return the resource request that schedules a task or actor on the head node, even if the head is replaced."""
-    return {_HEAD: 0.001} if _head_of(alive_nodes()) else {}
+    return {HEAD_RESOURCE: 0.001} if _head_of(alive_nodes()) else {}
 
 
 def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:
@@ -129,7 +128,7 @@ def request_nodes(config: Config, count: int, besides: Collection[str], name: st
 
     The nodes in ``besides`` cannot satisfy the request. The calling code has to remove the placement group.
     """
-    others = {_NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
+    others = {NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
     selectors = [others | config.label_selector] * count
     made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
     return made
@@ -159,7 +158,7 @@ def _group(name: str, node_id: str) -> PlacementGroup:
         return found[0]
     try:
         made: PlacementGroup = placement_group(
-            [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{_NODE_LABEL: node_id}]
+            [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{NODE_LABEL: node_id}]
         )
     except ray.exceptions.RaySystemError:  # Another process was first.
         (made,) = existing([name])
@@ -346,7 +345,7 @@ def _prepare_scratch(boot: Boot, node_id: str) -> str:
 
     ask: Any = ray.nodes  # It has no types.
     nodes = {node["NodeID"]: node for node in ask()}
-    session = Path(nodes[node_id]["RayletSocketName"]).parents[1]  # The socket is SESSION/sockets/raylet.
+    session = session_directory(nodes[node_id])
     if boot.role is Role.REPLICA:
         dead = {other for other, node in nodes.items() if not node["Alive"]}
         threading.Thread(target=sweep, args=(session, dead), name="concoord-sweep", daemon=True).start()
@@ -753,7 +752,7 @@ def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revi
         "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=0),
     }
     actor = actor_class(ReplicaActor if role is Role.REPLICA else RoleActor)
-    with _without_advice():
+    with without_advice_on_groups():
         actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)), revive)
 
 
@@ -862,21 +861,6 @@ def all_names(name: str) -> list[str]:
     """Return the actor names of every run of every ensemble with this name."""
     found = ray.util.list_named_actors(all_namespaces=True)
     return [a["name"] for a in found if a["namespace"] == NAMESPACE and a["name"].startswith(f"{name}:")]
-
-
-@contextlib.contextmanager
-def _without_advice() -> Iterator[None]:
-    """Silence Ray's warning about restartable actors in a placement group that may be removed.
-
-    The warning does not apply, because ``shutdown`` kills the actors before it removes their placement groups.
-    """
-    ray_logger = logging.getLogger("ray.actor")
-    level = ray_logger.level
-    ray_logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        ray_logger.setLevel(level)
 
 
 def options_of(name: str) -> dict[str, Any]:

@@ -34,8 +34,8 @@ from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Command
-from concoord_ray.ray_private import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
-from concoord_ray.ray_private import worker_id as ray_worker_id
+from concoord_ray.ray_private.worker import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
+from concoord_ray.ray_private.worker import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
 
 #: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.

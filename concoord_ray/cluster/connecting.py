@@ -10,12 +10,11 @@ from collections.abc import Iterator
 
 import ray
 
-from concoord_ray import ray_private
 from concoord_ray.cluster import records
-from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import check_tls
+from concoord_ray.ray_private.cluster import cluster_address, own_clusters
 
 _CONNECT_TIMEOUT_S = 5.0
 
@@ -72,7 +71,7 @@ def find_cluster(address: str) -> str:
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
     own = [] if named else list(own_clusters())
     try:
-        found = own[0] if len(own) == 1 else ray_private.cluster_address(address)
+        found = own[0] if len(own) == 1 else cluster_address(address)
     except (ConnectionError, ValueError, OSError) as error:
         raise ConfigurationError(
             f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"

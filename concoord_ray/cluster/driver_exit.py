@@ -2,23 +2,14 @@
 
 A driver that has started its own Ray stops the ensembles with archives, which releases those archives. Any other driver
 waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
-
-Ray has no hook that runs before ``ray.shutdown`` while Ray can still be used. So that function is wrapped, in processes
-that use an archive.
 """
 
 from __future__ import annotations
 
 import atexit
-import contextlib
-import functools
 import logging
 import os
-import subprocess
-import sys
 import time
-from pathlib import Path
-from typing import Any
 
 import ray
 
@@ -28,7 +19,8 @@ from concoord_ray.cluster.members import await_archive, stop
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConcoordError
-from concoord_ray.ray_private import is_worker, worker_id
+from concoord_ray.ray_private.cluster import has_started_gcs
+from concoord_ray.ray_private.worker import before_shutdown, is_worker, worker_id
 
 logger = logging.getLogger(__name__)
 
@@ -39,27 +31,14 @@ _SNAPSHOT_BYTES = 64 << 20
 _PID = os.getpid()
 #: The id of the connection to Ray on which this process has used an archive.
 _watched_id = b""
+#: The id of the connection that this process has left. At exit, Ray calls ``ray.shutdown`` after our own handler.
+_left_id = b""
 
 
 def watch_exit() -> None:
     """Arrange to bring all archives up to date before ``ray.shutdown`` or the end of this process. Safe to repeat."""
     global _watched_id  # noqa: PLW0603
     _watched_id = worker_id()
-    _wrap_shutdown()
-
-
-@functools.cache
-def _wrap_shutdown() -> None:
-    disconnect = ray.shutdown
-
-    @functools.wraps(disconnect)
-    def shutdown(*arguments: Any, **more: Any) -> None:
-        try:
-            _leave()
-        finally:
-            disconnect(*arguments, **more)
-
-    ray.shutdown = shutdown
 
 
 def _is_in_environment() -> bool:
@@ -71,8 +50,10 @@ def _is_in_environment() -> bool:
 
 
 def _leave() -> None:
-    if os.getpid() != _PID or not worker_id() or is_worker():
+    global _left_id  # noqa: PLW0603
+    if os.getpid() != _PID or worker_id() in (b"", _left_id) or is_worker():
         return
+    _left_id = worker_id()
     is_attached = any(each.plan.config.archive and each.is_usable() for each in attachments())
     if not (is_attached or _watched_id == worker_id() or _is_in_environment()):
         return
@@ -103,24 +84,8 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
 
 def _has_started_ray() -> bool:
     """Return whether the cluster is this process's own: it has one node, and its GCS is a child of this process."""
-    session = f"--session-name={ray.get_runtime_context().get_session_name()}"
-    return any("gcs_server" in each and session in each for each in _children()) and len(actors.alive_nodes()) == 1
-
-
-def _children() -> list[str]:
-    """Return the command lines of this process's children."""
-    if sys.platform == "linux":
-        found = []
-        for path in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):  # The process has ended.
-                if int((path / "stat").read_bytes().rpartition(b")")[2].split()[1]) == _PID:
-                    found.append((path / "cmdline").read_bytes().decode(errors="replace"))
-    else:
-        listed = subprocess.run(["ps", "-Aww", "-o", "ppid=,args="], capture_output=True, text=True, check=False)
-        found = [line for line in listed.stdout.splitlines() if line.split()[:1] == [str(_PID)]]
-    return found
+    return has_started_gcs(ray.get_runtime_context().get_session_name()) and len(actors.alive_nodes()) == 1
 
 
 atexit.register(_leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.
-if _is_in_environment():
-    _wrap_shutdown()
+before_shutdown(_leave)

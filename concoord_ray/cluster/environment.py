@@ -27,12 +27,9 @@ from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.versions import required_packages
+from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
 
 _PACKAGE = Path(__file__).parents[1]
-#: The fields of a ``runtime_env`` that install libraries.
-_INSTALLERS = ("pip", "uv", "conda", "py_executable", "image_uri", "container")
-#: The environment variables that would make a new driver join this job.
-_JOB_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_JOB_ID")
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
 _LEAST_LAUNCH_S = 10.0
@@ -90,8 +87,7 @@ def _ask(plan: Plan, method: str, *arguments: Any) -> Any:
 
 
 def _run_launcher(plan: Plan, timeout_s: float) -> None:
-    variables = {name: value for name, value in os.environ.items() if name not in _JOB_VARIABLES}
-    variables |= {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+    variables = variables_of_new_job() | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
     orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_choices(plan))))
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
     text = f"The environment for the members of {plan.name!r} could not be set up"
@@ -112,13 +108,13 @@ def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
     modules = own.get("py_modules", [])
     package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}
     yield own | package
-    installers = {key: job[key] for key in _INSTALLERS if key in job and own.keys().isdisjoint(_INSTALLERS)}
+    installers = {key: job[key] for key in INSTALLERS if key in job and own.keys().isdisjoint(INSTALLERS)}
     if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
         yield installers | own | package
     files = {key: job[key] for key in ("working_dir",) if key in job}
     path = {name: value for name, value in job.get("env_vars", {}).items() if name == "PYTHONPATH"}
     merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | own.get("env_vars", {})}
-    yield installers | files | own | merged
+    yield installers | files | own | {key: value for key, value in merged.items() if value}  # Ray fails on empty ones.
 
 
 def launch() -> None:

@@ -24,7 +24,7 @@ from concoord_ray.cluster.attachment import Attachment, attachments
 from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.ray_private import before_disconnect, counts_references, new_token
+from concoord_ray.ray_private.worker import before_disconnect, counts_references, new_token
 
 logger = logging.getLogger(__name__)
 

@@ -44,7 +44,7 @@ from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Lookup, NextSlot, Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
-from concoord_ray.ray_private import draining_nodes, is_gcs_in_memory
+from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
 from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
@@ -389,21 +389,18 @@ def await_archive(client: Client, timeout_s: float) -> None:
 
 
 def resize(
-    name: str, ensemble: str, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
+    plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
 ) -> EnsembleStatus:
-    """Implement ``Ensemble.resize``. ``ensemble`` is the id. New members start on ``node`` if that node is suitable."""
+    """Implement ``Ensemble.resize`` for one run. New members start on ``node`` if that node is suitable."""
     until_s = time.monotonic() + timeout_s
     for number in (replicas, acceptors):
         if number is not None and (type(number) is not int or not 1 <= number <= MAX_MEMBERS):
             raise ConfigurationError(
                 f"resize to {number!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
             )
-    records.check_is_owner(name, "resize()")
-    attachment = attachment_to(name, ensemble)
-    plan = attachment.plan  # The ensemble may have been restarted: resize its current run.
-    if plan.ensemble != ensemble:
-        raise _shut_down(plan)
     size = _layout_to_resize(plan).size
+    records.check_is_owner(plan.name, "resize()")
+    attachment = attachment_to(plan.name, plan.ensemble, plan.run_id)
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
     await_answer(attachment.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
@@ -427,7 +424,7 @@ def resize(
 def _layout_to_resize(plan: Plan) -> Layout:
     layout = records.find_layout(plan)
     if not records.is_active(plan):
-        raise _shut_down(plan)
+        raise shut_down_error(plan.name)
     return layout
 
 
@@ -435,10 +432,11 @@ def _has_former_members(plan: Plan) -> bool:
     return not set(actors.running_members(plan)) <= set(actors.members_of(plan))
 
 
-def _shut_down(plan: Plan) -> ConfigurationError:
+def shut_down_error(name: str) -> ConfigurationError:
+    """Return the error for a request that was meant for a run which has ended."""
     return ConfigurationError(
-        f"The ensemble {plan.name!r} that was to be resized was shut down; what has that name now, if anything, is "
-        f"another, or was started again. Call concoord.init({plan.name!r}), and resize what that gives."
+        f"The ensemble {name!r} that was meant here was shut down; what has that name now, if anything, is another, "
+        f"or was started again. Call concoord.init({name!r}), and use what that gives."
     )
 
 

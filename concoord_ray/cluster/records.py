@@ -34,7 +34,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.ray_private import MonitorMode, records
+from concoord_ray.ray_private.cluster import MonitorMode
+from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.directory import Boot
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.

@@ -42,7 +42,7 @@ from concoord_ray.pickling.values import encode, family_keys
 from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
-from concoord_ray.ray_private import OwnRefs, is_worker, on_end
+from concoord_ray.ray_private.worker import OwnRefs, is_worker, on_end
 
 logger = logging.getLogger(__name__)
 

@@ -33,6 +33,7 @@ class SharedEnsembles:
         self._owns_ray = False
         #: The size of the ensemble that a test uses now, 0 between tests.
         self._size = 0
+        self._lent: ensemble.Ensemble | None = None
         #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
         self._module_objects = contextlib.ExitStack()
         self._init_ray, self._stop_ray = ray.init, ray.shutdown
@@ -63,7 +64,8 @@ class SharedEnsembles:
             patch.setenv(_DEFAULT, f"{self._prefix}-{size}")
             self._size = size
             try:
-                yield self._start_empty()
+                self._lent = self._start_empty()
+                yield self._lent
             finally:
                 self._size = 0
                 self._module_objects.close()
@@ -95,7 +97,7 @@ class SharedEnsembles:
                 patch.delenv(_DEFAULT, raising=False)
             context = self._init_ray(*args, **kwargs)
         if self._size and not self._started:
-            self._start_empty()
+            vars(self._lent).update(vars(self._start_empty()))  # The test's fixture now stands for the new ensemble.
         return context
 
     def _on_shutdown(self, *args: Any, **kwargs: Any) -> None:

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray import ray_private
 from concoord_ray.classic import terminal
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.cli import main
@@ -150,7 +149,7 @@ def test_wrong_tls_settings_are_reported_before_ray_tries_them(
 def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     own: dict[str, bool] = {}
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(ray_private, "cluster_address", lambda _: "192.0.2.1:1")
+    monkeypatch.setattr("concoord_ray.cluster.connecting.cluster_address", lambda _: "192.0.2.1:1")
     monkeypatch.setattr(connecting, "_check_that_somebody_listens", lambda _: None)
     monkeypatch.setattr(connecting, "own_clusters", lambda: own)
     with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):

@@ -28,6 +28,7 @@ _UNCLEAN = "did not end in order"
 _RAY = """
 import time
 import ray
+from ray import shutdown
 import concoord_ray as concoord
 
 def say(*words):
@@ -121,7 +122,7 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
         first.kill()
 
         clusters.finish(clusters.start(f"{_LAST_CALLS}concoord.shutdown()", is_warned=True), LinkKind.RELEASE)
-        clusters.finish(clusters.start(f"{_LAST_CALLS}ray.shutdown()", is_warned=False), LinkKind.RELEASE)
+        clusters.finish(clusters.start(f"{_LAST_CALLS}shutdown()", is_warned=False), LinkKind.RELEASE)
 
         # As in a RayJob: the driver ends, and then its cluster is deleted.
         head = drivers.start(f"{_RAY}say(context['address']); time.sleep(900)", connect=False, address="local")

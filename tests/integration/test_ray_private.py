@@ -12,9 +12,10 @@ import ray
 from ray.util.client import ray as client
 
 import concoord_ray as concoord
-from concoord_ray import ray_private
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.ray_private import Records
+from concoord_ray.ray_private import cluster as of_cluster
+from concoord_ray.ray_private import worker
+from concoord_ray.ray_private.worker import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Tally
@@ -27,7 +28,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 TAKE_AWAY = '''
 import ray
 
-from concoord_ray import ray_private
+from concoord_ray.ray_private import cluster, worker
 
 
 class Public:
@@ -39,9 +40,9 @@ class Public:
         return getattr(ray, name)
 
 
-ray_private.ray = Public()
-ray_private._find = lambda module, path, find=ray_private._find: find(module, path) if "_kv" in module else None
-ray_private._LOOP = None
+worker.ray = Public()
+worker.find = cluster.find = lambda module, path, find=worker.find: find(module, path if "_kv" in module else "gone")
+worker._LOOP = None
 '''
 
 
@@ -51,14 +52,14 @@ runpy.run_path(site)
 os.environ["PYTHONPATH"] = os.path.dirname(site) + os.pathsep + os.environ["PYTHONPATH"]
 import ray
 import concoord_ray as concoord
-from concoord_ray import ray_private
+from concoord_ray.ray_private import cluster, worker
 
 async def awaited():
     return await counter.increment.aio()
 
 @ray.remote
 def hold(lock):
-    return lock.acquire(), os.getpid(), ray_private.is_worker()
+    return lock.acquire(), os.getpid(), worker.is_worker()
 
 ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
 concoord.init(acceptors=1, replicas=2, storage=storage, session_ttl_s=3.0, timeout_s=patience_s)
@@ -96,14 +97,15 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 @pytest.fixture
 def _public(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove every private name from this process, until the test ends."""
-    for name in ("ray", "_find", "_LOOP"):
-        monkeypatch.setattr(ray_private, name, getattr(ray_private, name))
+    for name in ("ray", "find", "_LOOP"):
+        monkeypatch.setattr(worker, name, getattr(worker, name))
+    monkeypatch.setattr(of_cluster, "find", vars(of_cluster)["find"])
     exec(TAKE_AWAY, {})
 
 
 def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
     """Before and after their value is known, and after their owner has dropped them."""
-    own = ray_private.own_refs()
+    own = worker.own_refs()
     assert own is not None
 
     @ray.remote
@@ -125,7 +127,7 @@ def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
 
 def test_own_refs_are_not_available_without_the_private_names(request: pytest.FixtureRequest) -> None:
     request.getfixturevalue("_public")
-    assert ray_private.own_refs() is None
+    assert worker.own_refs() is None
 
 
 LEAVING = """
@@ -165,17 +167,17 @@ def test_a_process_may_leave_ray_while_its_threads_call(ensemble: concoord.Ensem
 
 
 def test_the_worker_id_is_the_same_without_the_private_names(request: pytest.FixtureRequest) -> None:
-    known = ray_private.worker_id()
+    known = worker.worker_id()
     assert known
     request.getfixturevalue("_public")
-    assert ray_private.worker_id() == known
-    assert not ray_private.is_worker()
+    assert worker.worker_id() == known
+    assert not worker.is_worker()
 
 
 def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(request: pytest.FixtureRequest) -> None:
     request.getfixturevalue("ensemble")
     request.getfixturevalue("_public")
-    assert ray_private.new_token(lambda: None) is None
+    assert worker.new_token(lambda: None) is None
     tally = Tally.remote()
     after = weak_handle(tally)
     assert ray.get(use.remote(tally), timeout=60) == 1
@@ -189,7 +191,7 @@ def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(req
 
 @pytest.fixture
 def records() -> Iterator[Records]:
-    found = ray_private.records()
+    found = worker.records()
     yield found
     for key in found.keys("test:"):
         found.delete(key)
@@ -219,8 +221,8 @@ def test_concurrent_puts_of_a_record_have_one_winner(records: Records) -> None:
 
 @pytest.mark.usefixtures("_public")
 def test_cluster_address_returns_its_argument_without_the_private_names(cluster: str) -> None:
-    assert ray_private.cluster_address(cluster) == cluster
-    assert ray_private.cluster_address("auto") == "auto"
+    assert of_cluster.cluster_address(cluster) == cluster
+    assert of_cluster.cluster_address("auto") == "auto"
 
 
 def test_ray_client_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

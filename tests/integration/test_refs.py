@@ -17,7 +17,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.ray_private import ReadyRef
+from concoord_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Journal, Tally
 from tests.integration.waiting import until

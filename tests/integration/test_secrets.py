@@ -14,10 +14,10 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.classic.private_files import users_token
 from concoord_ray.classic.ticket import known_token
-from concoord_ray.cluster.own_nodes import own_clusters
 from concoord_ray.cluster.records import find_plan
 from concoord_ray.disk.durable import FILE_NAME, from_row, sound_rows
 from concoord_ray.paxos.messages import Accepted
+from concoord_ray.ray_private.cluster import own_clusters
 from tests.integration.conftest import MakeEnsemble
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

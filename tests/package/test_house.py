@@ -73,7 +73,7 @@ def test_one_module_uses_private_attributes_of_ray(nodes: Nodes) -> None:
         for where, node in nodes
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
-    assert users == {"concoord_ray/ray_private.py"}
+    assert users == {"concoord_ray/ray_private/worker.py"}
 
 
 def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:

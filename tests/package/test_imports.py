@@ -36,6 +36,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "paxos",
         "pickling",
         "protocol",
+        "ray_private",
         "roles",
         "runtime",
     }
@@ -50,7 +51,8 @@ def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
     loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
-    assert folders_of(loaded) == {"archive", "cluster", "disk", "net", "paxos", "protocol", "roles", "serving"}
+    own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "roles", "serving"}
+    assert folders_of(loaded) == own
     assert "obstore" not in loaded
 
 

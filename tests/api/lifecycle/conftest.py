@@ -29,7 +29,7 @@ PATIENCE_S = 10.0
 
 
 class Store:
-    """Implements ``ray_private.Records`` in memory."""
+    """Implements ``ray_private.worker.Records`` in memory."""
 
     def __init__(self) -> None:
         self.records: dict[str, bytes] = {}

@@ -1,4 +1,4 @@
-"""A resize applies to the ensemble's current run, also through an ``Ensemble`` of an earlier one."""
+"""An ``Ensemble`` stops and resizes its own run, and never a later one of the same name."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray.api.ensemble import Ensemble
 from concoord_ray.cluster import members, records
 from concoord_ray.cluster.placement import PendingResize
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError
+from concoord_ray.testing import local
 from tests.api.lifecycle.conftest import Cluster
 
 
@@ -40,16 +42,37 @@ def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan]
     return attach
 
 
-def test_an_ensemble_of_an_earlier_run_resizes_the_current_one(attach: Callable[[Plan], None]) -> None:
+@pytest.mark.parametrize("later_id", ["e" * 32, "f" * 32], ids=["started again", "another"])
+def test_an_ensemble_of_an_earlier_run_leaves_a_later_one_alone(attach: Callable[[Plan], None], later_id: str) -> None:
     old = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     end(old)
-    new = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
+    new = begin(Plan("here", later_id, b"s" * 32, Config()))
     attach(new)
-    with pytest.raises(CallTimeout):
+    with pytest.raises(ConfigurationError, match="was shut down"):
         Ensemble(old).resize(acceptors=5, timeout_s=0.0)
+    Ensemble(old).shutdown()
+    Ensemble(old).shutdown(force=True)
+    assert records.is_running(new)
+    if later_id == old.ensemble:
+        assert Ensemble(old).status().id == old.ensemble
+    else:
+        with pytest.raises(ConfigurationError, match="was shut down"):
+            Ensemble(old).status()
     with pytest.raises(CallTimeout):
         Ensemble(new).resize(replicas=2, timeout_s=0.0)
-    assert records.find_layout(new).request == PendingResize(5, 2)
+    assert records.find_layout(new).request == PendingResize(None, 2)
+    Ensemble(new).shutdown()
+    assert records.find_plan("here") is None
+
+
+def test_a_local_ensemble_of_an_earlier_run_leaves_a_later_one_alone() -> None:
+    with local():
+        old = concoord.init()
+        old.shutdown()
+        new, counter = concoord.init(), concoord.Counter.remote()
+        old.shutdown()
+        assert (counter.increment(), concoord.init().id) == (1, new.id)
+        assert new.id != old.id
 
 
 def test_resize_fails_if_the_attached_run_was_shut_down(attach: Callable[[Plan], None]) -> None:

@@ -1,20 +1,10 @@
-"""Wrap Ray's internals: its private names, and the call stacks of its workers. No other module uses them.
-
-Each function provides one capability. Its docstring ends with "If Ray's internals change:", which says what is lost if
-a version of Ray no longer has the private name; the function then falls back to public names, or reports that it cannot
-do it. A test in ``tests/integration`` removes all of these names but the key-value store. Elsewhere ruff refuses Ray's
-private modules (``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
-
-To add a capability: look the name up with ``_find`` at each use, never at import; state what is lost; write the test.
-"""
+"""What we know about one process of Ray: its connection, its ObjectRefs, its way to the GCS, and its running task."""
 
 from __future__ import annotations
 
 import contextlib
-import enum
 import functools
 import gc
-import importlib
 import inspect
 import io
 import itertools
@@ -26,22 +16,23 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from types import CodeType, FrameType, GeneratorType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import ref
 
 import ray
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.ray_private import find, signs_of_change
 
 logger = logging.getLogger(__name__)
 
 #: The namespace of the package's records in Ray's key-value store.
 _NAMESPACE = "concoord"
+_WORKER = "ray._private.worker"
 #: The function at the bottom of the stack of a worker's main thread: its module and name.
-_LOOP = ("ray._private.worker", "main_loop")
+_LOOP = (_WORKER, "main_loop")
 #: The functions that pickle for Ray, the innermost first.
 _PICKLING = ["dump", "dumps", "_serialize_to_pickle5"]
 #: The method that registers a callback for when an ObjectRef goes out of scope.
@@ -60,17 +51,6 @@ _HANDOVER_S = 5.0
 _POLL_S = 0.2
 
 
-def _find(module: str, path: str) -> Any:
-    """Return the attribute of a module of Ray that has this dotted name; None if either does not exist."""
-    try:
-        found: Any = importlib.import_module(module)
-        for name in path.split("."):
-            found = getattr(found, name)
-    except (ImportError, AttributeError):
-        return None
-    return found
-
-
 # Processes and tasks.
 
 
@@ -84,7 +64,7 @@ def worker_id() -> bytes:
         worker: Any = ray._private.worker.global_worker
         # ``ray.shutdown`` drops the node first: a thread that attached later would use Ray's core as it stops.
         return bytes(worker.worker_id) if worker.connected and worker.node is not None else b""
-    except AttributeError:
+    except signs_of_change():
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
 
 
@@ -93,10 +73,12 @@ def connection_check() -> Callable[[], bool]:
 
     If Ray's internals change: each call asks for the ``worker_id``, which takes some microseconds.
     """
-    worker, known = _find("ray._private.worker", "global_worker"), worker_id()
-    if getattr(worker, "node", None) is None:
+    try:
+        worker = find(_WORKER, "global_worker")
+        node = weakref.ref(worker.node)
+    except signs_of_change():  # Or this process is not connected.
+        known = worker_id()
         return lambda: worker_id() == known
-    node = weakref.ref(worker.node)
     return lambda: worker.node is node() is not None
 
 
@@ -108,7 +90,7 @@ def actor_class() -> str:
     try:
         worker = ray._private.worker.global_worker
         return type(worker.actors[worker.actor_id]).__name__
-    except (AttributeError, KeyError):
+    except signs_of_change():
         return ""
 
 
@@ -119,7 +101,7 @@ def is_worker() -> bool:
     """
     try:
         return bool(ray._private.worker.global_worker.mode == ray.WORKER_MODE)
-    except AttributeError:
+    except signs_of_change():
         return ray.is_initialized() and _has_task()
 
 
@@ -134,8 +116,10 @@ def is_ray_client() -> bool:
 
     If Ray's internals change: such a process is told that there is no ensemble.
     """
-    connected = _find("ray.util.client", "ray.is_connected")
-    return connected is not None and bool(connected())
+    try:
+        return bool(find("ray.util.client", "ray.is_connected")())
+    except signs_of_change():
+        return False
 
 
 def task_attempt() -> int:
@@ -143,8 +127,10 @@ def task_attempt() -> int:
 
     If Ray's internals change: a task that Ray retries in the same worker still holds the locks of its first attempt.
     """
-    attempt = _find("ray._private.worker", "global_worker.core_worker.get_current_task_attempt_number")
-    return 0 if attempt is None else int(attempt())
+    try:
+        return int(find(_WORKER, "global_worker.core_worker.get_current_task_attempt_number")())
+    except signs_of_change():
+        return 0
 
 
 def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
@@ -164,75 +150,36 @@ def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
     return False, None
 
 
-def cluster_address(address: str) -> str:
-    """Return where ``ray.init(address)`` would look for GCS: "host:port" for "auto".
+def before_shutdown(leave: Callable[[], None]) -> None:
+    """Call ``leave`` in every ``ray.shutdown``, by whatever name it is called, while all of Ray still works.
 
-    Raises ConnectionError if there is no cluster.
+    Ray has no hook for that, so this wraps the first function of Ray that ``ray.shutdown`` calls to disconnect.
 
-    If Ray's internals change: return the address unchanged. A command then hangs for minutes on a machine whose cluster
-    was killed.
+    If Ray's internals change: ``ray.shutdown`` itself is replaced. ``leave`` is then not called by a ``shutdown`` that
+    was imported from ``ray`` earlier.
     """
-    canonicalize = _find("ray._private.services", "canonicalize_bootstrap_address_or_die")
-    return address if canonicalize is None else str(canonicalize(address))
+    try:
+        module, name = disconnecting_function()
+    except signs_of_change():
+        module, name = ray, "shutdown"
+    disconnect = getattr(module, name)
+
+    @functools.wraps(disconnect)
+    def leave_first(*arguments: Any, **more: Any) -> Any:
+        try:
+            leave()
+        finally:
+            disconnect(*arguments, **more)
+
+    setattr(module, name, leave_first)
 
 
-def draining_nodes() -> set[str]:
-    """Return the ids of the nodes that Ray drains: after SIGTERM, ``ray drain-node``, or a notice of preemption.
-
-    If Ray's internals change: return an empty set. Members then leave a node in advance only after ``concoord drain``,
-    and no gateway starts there.
-    """
-    draining = _find("ray._private.state", "state.get_draining_nodes")
-    return set() if draining is None else set(draining())
-
-
-class MonitorMode(str, enum.Enum):
-    """How ``ray start --head`` has started Ray's monitor, the process that runs the autoscaler (version 1 or 2)."""
-
-    #: With ``--autoscaling-config``, as by ``ray up``.
-    SCALING = "scaling"
-    #: By default the monitor only serves ``ray status``. In the GCS it looks just like one that scales.
-    READ_ONLY = "read-only"
-    #: With ``--no-monitor``. KubeRay passes that exactly if it runs the autoscaler in a container of its own.
-    ABSENT = "absent"
-
-
-def monitor_mode() -> MonitorMode | None:
-    """Read the monitor's mode from the command lines of the head's processes. Return None if these are not visible.
-
-    The mode can be read as soon as the head has started, long before an autoscaler first reports.
-
-    If Ray's internals change: no autoscaler is noticed. Members spread over all nodes, and keep them from scaling down.
-    """
-    commands = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):  # The process has ended.
-            commands.append(path.read_bytes().decode(errors="replace").split("\0"))
-    if not commands:  # Autoscalers run on Linux.
-        return MonitorMode.READ_ONLY
-    session = f"--session-name={ray.get_runtime_context().get_session_name()}"
-    gcs = [word for words in commands if words[0].endswith("gcs_server") and session in words for word in words]
-    logs = next((word.removeprefix("--log_dir=") for word in gcs if word.startswith("--log_dir=")), None)
-    if logs is None:
-        return None
-    for words in commands:
-        if f"--logs-dir={logs}" in words and any(word.endswith("/monitor.py") for word in words):
-            is_scaling = any(word.startswith("--autoscaling-config=") for word in words)
-            return MonitorMode.SCALING if is_scaling else MonitorMode.READ_ONLY
-    return MonitorMode.ABSENT
-
-
-def is_gcs_in_memory() -> bool:
-    """Return whether the GCS has neither Redis nor RocksDB, so that the loss of the head ends the cluster.
-
-    The head writes the GCS's kind of storage to the key-value store when it starts, whether or not usage statistics are
-    sent.
-
-    If Ray's internals change: return False. Under an autoscaler, members then spread over the worker nodes, which
-    ``status`` lists.
-    """
-    get = _find("ray.experimental.internal_kv", "_internal_kv_get")
-    return get is not None and get("extra_usage_tag_gcs_storage", namespace="usage_stats") == b"memory"
+def disconnecting_function() -> tuple[Any, str]:
+    """Return the module and name of the function by which ``ray.shutdown`` disconnects. Raises if there is none."""
+    shutdown = inspect.unwrap(find(_WORKER, "shutdown"))
+    if "disconnect" not in shutdown.__code__.co_names or "disconnect" not in shutdown.__globals__:
+        raise AttributeError("ray.shutdown calls no function 'disconnect'")
+    return sys.modules[shutdown.__module__], "disconnect"
 
 
 # ObjectRefs.
@@ -248,9 +195,11 @@ def counts_references() -> bool:
     If Ray's internals change: return False. An unnamed object whose handle was sent to another process then exists
     until it is deleted.
     """
-    context = _find("ray._private.worker", "global_worker.get_serialization_context")
-    is_for_ray = None if context is None else getattr(context(), "is_in_band_serialization", None)
-    if is_for_ray is None or not is_for_ray():
+    try:
+        creates_actor = find("ray.actor", "ActorClass._remote").__name__
+        if not find(_WORKER, "global_worker.get_serialization_context")().is_in_band_serialization():
+            return False
+    except signs_of_change():
         return False
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("concoord_ray."):
@@ -259,7 +208,7 @@ def counts_references() -> bool:
     if [each and each.f_code.co_name for each in picklers] != _PICKLING:
         return False  # User code, called by Ray's pickler, makes a pickle of its own.
     while frame is not None:
-        if frame.f_code.co_name == "_remote" and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
+        if frame.f_code.co_name == creates_actor and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
             return frame.f_locals.get("max_restarts") == 0
         frame = frame.f_back
     return True
@@ -271,9 +220,11 @@ def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:
     If Ray's internals change: return None. An unnamed object whose handle was sent to another process then exists until
     it is deleted.
     """
-    add = _find("ray._private.worker", _ADD_DROPPED)
-    token = None if add is None else ray.put(b"")
-    return token if token is not None and add(token, lambda _: dropped()) else None
+    try:
+        add, token = find(_WORKER, _ADD_DROPPED), ray.put(b"")
+        return token if add(token, lambda _: dropped()) else None
+    except signs_of_change():
+        return None
 
 
 class _Leaving:
@@ -292,10 +243,13 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
     If Ray's internals change: return False. If a process calls ``ray.shutdown`` while it has handles of unnamed objects
     that it passed on, these objects exist until they are deleted.
     """
-    thrown_away = _find("ray._private.worker", "global_worker.serialization_context_map")
-    if isinstance(thrown_away, dict) and leave not in thrown_away:
-        thrown_away[leave] = _Leaving(leave)
-    return isinstance(thrown_away, dict)
+    try:
+        thrown_away = find(_WORKER, "global_worker.serialization_context_map")
+        if leave not in thrown_away.keys():  # noqa: SIM118  # Only a mapping will do.
+            thrown_away[leave] = _Leaving(leave)
+    except signs_of_change():
+        return False
+    return True
 
 
 def on_end(
@@ -310,11 +264,6 @@ def on_end(
     If Ray's internals change: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or
     permit then stays held until the process ends.
     """
-    add = None if dropped is None else _find("ray._private.worker", _ADD_DROPPED)
-    on_completed = getattr(ref, "_on_completed", None)
-    if on_completed is None or (dropped is not None and add is None):
-        ref.future().add_done_callback(lambda future: ended(future.exception()))
-        return
     has_ended = False
 
     def complete(result: Any) -> None:
@@ -324,9 +273,13 @@ def on_end(
         error = result.as_instanceof_cause() if is_raised else result
         ended(error if isinstance(error, ray.exceptions.RayError) else None)
 
-    on_completed(complete)
-    if dropped is not None and add is not None:
-        add(ref, lambda _: None if has_ended else dropped())
+    try:
+        if dropped is not None:
+            find(_WORKER, _ADD_DROPPED)(ref, lambda _: None if has_ended else dropped())
+        cast("Any", ref)._on_completed(complete)
+    except signs_of_change():
+        has_ended = True  # The future keeps the ref until its result has arrived.
+        ref.future().add_done_callback(lambda future: ended(future.exception()))
 
 
 class ReadyRef(ray.ObjectRef):  # type: ignore[type-arg]
@@ -363,7 +316,7 @@ def store_for_owner(value: StoredValue) -> None:
     The creating process cannot store the value itself: Ray would mark the value as freed in that process, and report
     that to the ref's readers.
 
-    If Ray's internals change: raise AttributeError. The value is then copied into every task that gets its ref.
+    If Ray's internals change: this raises. The value is then copied into every task that gets its ref.
     """
     worker: Any = ray._private.worker.global_worker
     ref: ray.ObjectRef[Any] = ray.ObjectRef(value.key)
@@ -418,7 +371,7 @@ class OwnRefs:
         self._register = worker.core_worker.deserialize_and_register_object_ref
         self._context = worker.get_serialization_context()
         self._address = worker.core_worker.get_owner_address(ray.put(None))
-        self._make_answer = _find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
+        self._make_answer = find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
 
     def close(self) -> None:
         """Stop using Ray's core worker. Using it while ``ray.shutdown`` stops it would end this process."""
@@ -499,7 +452,7 @@ class OwnRefs:
                 pass
             ray.get(storing, timeout=0)
             buffer = self._core.get_if_local([self._unresolved[key]])[0].data
-        except (ray.exceptions.RayError, AttributeError) as error:
+        except (ray.exceptions.RayError, *signs_of_change()) as error:
             logger.info("a result is not put into the object store: %r", error)
         self._stored[key] = buffer, kept
         if self._releaser is None:
@@ -508,7 +461,7 @@ class OwnRefs:
         if buffer is None:
             return None
         answer = self._make_answer(object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()])
-        answer.object.metadata = b"%d" % _find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
+        answer.object.metadata = b"%d" % find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
         return bytes(answer.SerializeToString())
 
     def _release_stored(self) -> None:
@@ -589,10 +542,10 @@ def records() -> Records:
             "in a Ray task, which runs there."
         )
     names = ("_internal_kv_get", "_internal_kv_put", "_internal_kv_del", "_internal_kv_list")
-    calls = [_find("ray.experimental.internal_kv", name) for name in names]
-    if None in calls:
-        raise ConfigurationError("This version of Ray has no internal key-value store: update concoord_ray.")
-    return Records(*calls)
+    try:
+        return Records(*(find("ray.experimental.internal_kv", name) for name in names))
+    except signs_of_change() as error:
+        raise ConfigurationError("This version of Ray has no internal key-value store: update concoord_ray.") from error
 
 
 # The running task.
