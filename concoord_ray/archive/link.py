@@ -49,6 +49,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     python: str
     #: Its numeric settings that differ from the defaults. Non-numeric settings are left out: they may contain secrets.
     settings: dict[str, int | float] = {}
+    #: A hash of its secret, by which another cluster knows whether its own clients can call this run.
+    secret_id: str = ""
 
     @property
     def config(self) -> Config:
@@ -96,6 +98,16 @@ class Contact(NamedTuple):
     port: int
 
 
+class Successor(msgspec.Struct, frozen=True):
+    """A cluster to which the owner of an archive hands it over."""
+
+    #: The id of that cluster's first run (``Plan.first_run_id``).
+    cluster: str
+    #: Its guest, and the replicas and registries of that. Both are empty if the cluster cannot be a guest.
+    run_id: str = ""
+    members: tuple[Contact, ...] = ()
+
+
 class ChainLink(msgspec.Struct, frozen=True):
     """One link. The first has the number 1."""
 
@@ -124,6 +136,8 @@ class ChainLink(msgspec.Struct, frozen=True):
     stretches: tuple[Stretch, ...] = ()
     #: The id of the run that has written link 1. It tells this chain from one that was begun after its deletion.
     founder: str = ""
+    #: In a release: the cluster that is to claim next. Others leave the archive to it for ``archive_takeover_s``.
+    successor: Successor | None = None
 
     @property
     def first_link(self) -> int:
@@ -140,7 +154,7 @@ class ChainLink(msgspec.Struct, frozen=True):
     def following(self, kind: LinkKind, owner: RunInfo, wall_ns: int) -> ChainLink:
         """Return the next link, with the same state as this one and no log."""
         link = replace(self, number=self.number + 1, kind=kind, owner=owner, wall_ns=wall_ns, members=())
-        return replace(link, follows_gap=False, log=b"", stretches=self.stretches[-1:])
+        return replace(link, follows_gap=False, log=b"", stretches=self.stretches[-1:], successor=None)
 
     def with_readings(self, readings: Iterable[ClockReading], *, may_have_stopped: bool = False) -> ChainLink:
         """Return this link with the ``stretches`` and the ``as_of_ns`` that follow from its readings of the clocks."""

@@ -11,7 +11,7 @@ import math
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.link import NO_STATE, ChainLink, Contact, LinkKind, RunInfo, SnapshotRef
+from concoord_ray.archive.link import NO_STATE, ChainLink, Contact, LinkKind, RunInfo, SnapshotRef, Successor
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER, Learner
@@ -57,6 +57,8 @@ class ChainWriter:
         self.wanted_slot = 0
         #: Whether this leadership has written a link.
         self.has_written = False
+        #: The cluster that the release is to name.
+        self.hands_over_to: Successor | None = None
         self._run = run
         self._config = config
         #: Whether the snapshot that ``last`` names exists in the bucket.
@@ -168,7 +170,7 @@ class ChainWriter:
         if new is not None and new.slot <= link.next_slot:
             link = replace(link, snapshot=new)
         if _has_all(replica, link) and (self._is_whole or link.snapshot is new):
-            link = replace(link, kind=LinkKind.RELEASE)
+            link = replace(link, kind=LinkKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s, self._has_more = now_s, bool(segment.values) and link.next_slot < applied_slot
         return link, segment if segment.values else None
 

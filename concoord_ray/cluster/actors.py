@@ -56,6 +56,7 @@ from concoord_ray.roles.participant import exit_broken
 from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
+    from concoord_ray.archive.link import Successor
     from concoord_ray.client.gateway import GatewayRole
     from concoord_ray.logs import LogExcerpt, LogPosition
     from concoord_ray.protocol.saved import SavedState
@@ -544,9 +545,9 @@ class ReplicaActor(RoleActor):
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
         return 0 if self._role is None else cast("ReplicaRole", self._role).stop_serving()
 
-    async def end_run(self) -> None:
-        """Stop serving for good, and release the archive."""
-        (await self._replica()).end_run()
+    async def end_run(self, successor: Successor | None) -> None:
+        """Stop serving for good, and release the archive, to ``successor`` if one is given."""
+        (await self._replica()).end_run(successor)
 
     async def archive_snapshot(self, slot: int) -> None:
         """If this replica leads, have it write a snapshot to the archive that covers every slot below ``slot``."""

@@ -288,7 +288,7 @@ def release(plan: Plan, until_s: float) -> None:
 
     No effect on a run that has never begun, or is gone. If this raises, the members go on trying. Safe to repeat.
     """
-    while records.find_view(plan) is not None and _tell_replicas(plan, "end_run"):
+    while records.find_view(plan) is not None and _tell_replicas(plan, "end_run", None):
         report = find_report(plan)
         if report is not None and report.is_over:
             if report.fenced:

@@ -11,6 +11,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Coroutine, Iterable
+from hashlib import blake2b
 from typing import Any
 
 from concoord_ray.archive.chain import Chain, time_text
@@ -34,7 +35,8 @@ _LOG, _SNAPSHOT, _PRUNING, _TIDYING = "log", "snapshot", "pruning", "tidying"
 def run_info(boot: Boot) -> RunInfo:
     """Return the description of this run that each of its links carries as ``owner``."""
     identity = boot.run_id, boot.ensemble, boot.generation, boot.history or boot.ensemble
-    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config))
+    secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
+    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config), secret_id)
 
 
 def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:

@@ -22,6 +22,7 @@ from typing import Any, get_args
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.archive.link import Successor
 from concoord_ray.disk.files import SnapshotFiles, open_furthest
 from concoord_ray.disk.scratch import ScratchSnapshots
 from concoord_ray.errors import ConfigurationError, StorageFailed
@@ -176,9 +177,10 @@ class ReplicaRole(ParticipantOwner):
         self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
 
-    def end_run(self) -> None:
+    def end_run(self, successor: Successor | None = None) -> None:
         """Stop serving for good. If this replica leads, now or later, it releases the archive (Rule A4)."""
         if self._archiver is not None and self._service is not None:
+            self._archiver.writer.hands_over_to = successor
             self._service.end(time.monotonic())
 
     def archive_snapshot(self, slot: int) -> None:
