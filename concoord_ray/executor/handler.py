@@ -39,8 +39,8 @@ _JOB_S = 0.25
 class RequestHandler:
     """Handles every request except ``Fork``, on one state machine. The simulator runs it without a process."""
 
-    def __init__(self, ensemble: str, config: Config, generation: int) -> None:
-        self.machine = StateMachine(ensemble, config, generation=generation, on_user_code=SANDBOX.seed_generators)
+    def __init__(self, ensemble: str, config: Config) -> None:
+        self.machine = StateMachine(ensemble, config, on_user_code=SANDBOX.seed_generators)
         self._pieces: list[bytes] = []
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:

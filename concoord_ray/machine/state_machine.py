@@ -43,6 +43,7 @@ from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     EDITION,
     FIRST_EDITION,
+    GENERATION_SHIFT,
     LARGE_BYTES,
     NO_SLOT_AFTER,
     PLAIN,
@@ -88,10 +89,6 @@ from concoord_ray.store.group_data import saving
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
-#: A fencing token consists of the generation and a counter of this many bits. The generation is the time of the last
-#: recovery in seconds, or 0. The counter holds more tokens than can be drawn in a second, and tokens stay below 2**63
-#: until the year 2106.
-_GENERATION_SHIFT = 31
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
 _OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
@@ -108,17 +105,14 @@ class StateMachine:
         ensemble: str,
         config: Config | None = None,
         *,
-        generation: int = 0,
         on_user_code: Callable[[CallContext], None] = lambda _: None,
     ) -> None:
         """Create a state machine with an empty state.
 
-        ``generation`` is the time of the last recovery in seconds, or 0. A higher generation gives higher fencing
-        tokens. ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's.
+        ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's.
         """
         self._config = config = config or Config()
         self.calls = calls = Calls(ensemble, config, on_user_code)
-        self._first_token = calls.state.last_token = generation << _GENERATION_SHIFT
         self._quarantines = quarantines = Quarantines(calls, self._scratch)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._families = Families(calls, quarantines, lifecycle)
@@ -171,7 +165,7 @@ class StateMachine:
     @property
     def generation(self) -> int:
         """The generation (the time of a recovery in seconds, or 0) in which the highest fencing token was issued."""
-        return self.state.last_token >> _GENERATION_SHIFT
+        return self.state.last_token >> GENERATION_SHIFT
 
     # Slots.
 
@@ -193,7 +187,7 @@ class StateMachine:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         marker.slot, marker.entry = slot, BEFORE_ENTRIES
         calls.draws, self._crowded = {}, batch.crowded
-        if batch.last_token > state.last_token:  # A verdict has skipped calls that drew fencing tokens.
+        if batch.last_token > state.last_token:  # A new generation, or a verdict has skipped calls that drew tokens.
             state.last_token = batch.last_token
         if batch.edition > state.edition:
             if batch.edition > EDITION:
@@ -544,7 +538,6 @@ class StateMachine:
         """
         calls, before = self.calls, self.state
         state = snapshot.read(data, before.ensemble, calls)
-        state.last_token = max(state.last_token, self._first_token)
         calls.state, calls.may_have_timers, calls.touched = state, True, {}
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, calls, skip)

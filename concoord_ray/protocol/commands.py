@@ -117,6 +117,12 @@ class Quarantine(msgspec.Struct, frozen=True):
         return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
 
 
+#: A fencing token consists of the generation and a counter of this many bits. The generation is the time of the last
+#: recovery or claim of an archive in seconds, or 0. The counter holds more tokens than can be drawn in a second, and
+#: tokens stay below 2**63 until the year 2106.
+GENERATION_SHIFT = 31
+
+
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value of one slot."""
 
@@ -132,8 +138,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     applied_below: int = 0
     verdicts: tuple[Verdict, ...] = ()
     #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
-    #: before slot ``applied_below``. ``raised`` has (slot, object id) of each call that raised in the last
-    #: ``checked_slots`` slots before ``applied_below``.
+    #: before slot ``applied_below``, or the first of the leader's generation if that is higher. ``raised`` has (slot,
+    #: object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()

@@ -75,7 +75,7 @@ class ExecutorLink:
         self._other_end.close()
         self.pid = self._spawned.pid
         assert self._spawned.stdin is not None
-        self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config, boot.generation)))
+        self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config)))
 
     def fork(self) -> ExecutorLink:
         """Ask the executor process, which must be idle, to fork. Return the link to the new process.

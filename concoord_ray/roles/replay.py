@@ -44,8 +44,7 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
     Raises ConfigurationError if the log is for another Python.
     """
     saved.check_python()
-    # The generation does not matter: each batch has the leader's last fencing token.
-    run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config, generation=0), saved)
+    run = _Replay(replace(boot, ensemble=saved.ensemble, config=saved.config or boot.config), saved)
     try:
         run.begin()
         while not run.result.done():

@@ -196,7 +196,7 @@ class ReplicaRole(ParticipantOwner):
         now_s = time.monotonic()
         rng = random.Random(self.participant.me.incarnation)
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self._service = Service(replica, config, now_s, os.urandom)
+        self._service = Service(replica, config, now_s, os.urandom, self.participant.boot.generation)
         if config.archive:
             self._archiver = Archiver(self.participant, self._service)
         start = saved if saved is not None else self._seed

@@ -41,6 +41,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
     EDITION,
     ENTROPY_BYTES,
+    GENERATION_SHIFT,
     Batch,
     Entry,
     ExpireSession,
@@ -354,8 +355,13 @@ class Service:
     commands that have arrived by then form one batch.
     """
 
-    def __init__(self, replica: Replica, config: Config, now_s: float, entropy: Callable[[int], bytes]) -> None:
-        """``entropy`` returns the given number of random bytes, which nobody can guess."""
+    def __init__(
+        self, replica: Replica, config: Config, now_s: float, entropy: Callable[[int], bytes], generation: int = 0
+    ) -> None:
+        """``entropy`` returns the given number of random bytes, which nobody can guess.
+
+        The slots that this replica proposes raise the fencing tokens to its run's ``generation``.
+        """
         self.replica = replica
         self._entropy = entropy
         #: Messages for the role to send, in order.
@@ -399,6 +405,7 @@ class Service:
         self.applied_slot = 0
         #: For the next batch: the last fencing token, and the calls that have raised from ``_checked_slot`` on.
         self._last_token = self._checked_slot = 0
+        self._least_token = generation << GENERATION_SHIFT
         self._raised: dict[tuple[int, int], None] = {}
         self.quarantined: tuple[Quarantine, ...] = ()
 
@@ -690,7 +697,7 @@ class Service:
     ) -> None:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
-        outcomes = self._last_token, applied - self._checked_slot, raised
+        outcomes = max(self._last_token, self._least_token), applied - self._checked_slot, raised
         rules = EDITION, self._entropy(ENTROPY_BYTES), compares
         batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, *rules)
         self._checked_slot = applied

@@ -84,7 +84,7 @@ class SimulatedExecutor:
 
     def _own_handler(self) -> RequestHandler:
         if self._handler is None:
-            self._handler = RequestHandler(self._boot.ensemble, self._boot.config, self._boot.generation)
+            self._handler = RequestHandler(self._boot.ensemble, self._boot.config)
             for request in self._history:
                 self._handler.handle(request, lambda _: None)
             self._process.executor = self._handler.machine
