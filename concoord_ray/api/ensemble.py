@@ -451,8 +451,9 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
 def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
     """Wait until the archive has every call that was acknowledged to any process before now. Safe to repeat.
 
-    That takes a second or two. Raises ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if
-    the ensemble has no archive; OutcomeUnknown if it is stopped meanwhile.
+    That takes about a second, and includes a check that no file that a restore needs is missing. Raises
+    ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if the ensemble has no archive;
+    OutcomeUnknown if it is stopped meanwhile.
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
         await_archive(attachment_to(or_default(name)).client, timeout_s)

@@ -16,10 +16,13 @@ log, names the newest snapshot, and is its owner's sign of life. The models are 
   mistake that link for the end of the chain.
 - A7. Calls never wait for the archive. Replicas keep the log that is not uploaded yet, up to a limit. Beyond that
   limit, the chain goes on from a new snapshot, and has a **gap**.
-- A8. If the archive is deleted, its owner writes it again. But if another run has begun a new chain first, the owner
-  deletes the link that it has put into that chain, and is fenced.
+- A8. The owner checks regularly, and for each ``flush``, that all that a restore needs is there. If anything has been
+  deleted, it goes on from a new snapshot. But if another run has begun a new chain first, the owner deletes the link
+  that it has put into that chain, and is fenced.
 - A9. Wall time is only a label. Retention goes by the chain's own monotonic **age**, and a takeover by the silence that
   the next owner has watched. A restore to a wall time is refused unless the log has one state for it (``timeline``).
+- A10. A fenced run may have calls that the chain lacks. It is over only when it has saved its last state as a backup:
+  under ``fenced/``, where nothing deletes it, or on a disk if the bucket refuses.
 
 Nothing here needs Ray, unpickles anything, or stores the ensemble's secret.
 """

@@ -28,13 +28,13 @@ from concoord_ray.archive.link import (
 )
 from concoord_ray.archive.timeline import ClockReading
 from concoord_ray.disk.files import file_pieces, parse_file
-from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
 
-_LOG, _SNAPSHOTS = "log", "snapshots"
+_LOG, _SNAPSHOTS, _FENCED = "log", "snapshots", "fenced"
 #: The number of links that a restore downloads at once.
 AT_ONCE = 16
 #: How many further links a search tries in place of one that is damaged or missing.
@@ -57,6 +57,11 @@ def key_of(number: int) -> str:
 def time_text(wall_ns: int) -> str:
     """Return a wall time as ISO 8601, in UTC."""
     return datetime.fromtimestamp(wall_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+
+
+def fenced_name(snapshot: SnapshotRef) -> str:
+    """Return the name for the last state of a fenced run. It begins with the time, in UTC."""
+    return f"{datetime.fromtimestamp(snapshot.wall_ns / 1e9, timezone.utc):%Y-%m-%dT%H-%M-%SZ}-{snapshot.run_id}"
 
 
 class Chain:
@@ -103,8 +108,13 @@ class Chain:
             return known
         return following if self.find(following.number + 1) is None else self.last() or following
 
-    def end(self) -> ChainEnd:
-        """Return the end of a chain that has been claimed. Raises StorageCorrupt if the archive is empty."""
+    def end(self, known: ChainLink | None = None) -> ChainEnd:
+        """Return the end of a chain that has been claimed.
+
+        If all links have been deleted, the chain goes on after ``known``. Without that, this raises StorageCorrupt.
+        """
+        if known is not None and not self.last_number():
+            return ChainEnd(known, is_whole=False)
         if (link := self.last()) is None:
             raise StorageCorrupt(
                 f"{self} is empty, although this run has claimed it. It was deleted, or is not the same place on every "
@@ -122,6 +132,23 @@ class Chain:
         """Return the names of the snapshots' objects, oldest first, each with its ``first_link``."""
         names = ((name, name.partition("-")[0]) for name in self.bucket.children(_SNAPSHOTS))
         return {f"{_SNAPSHOTS}/{name}": int(number) for name, number in names if number.isdigit()}
+
+    def missing(self, link: ChainLink) -> dict[str, int]:
+        """Return the keys of the missing objects that a restore of ``link`` needs, each with the number of its link.
+
+        A snapshot counts as a part of its ``first_link``. Nothing is downloaded, so damage in an object is not found.
+        """
+        keys = {key_of(number): number for number in range(link.first_link, link.number + 1)}
+        for folder in sorted({key.rpartition("/")[0] for key in keys}):
+            for name in self.bucket.children(folder):
+                keys.pop(f"{folder}/{name}", None)
+        if link.snapshot is not None and not self.bucket.exists(link.snapshot.key):
+            return {link.snapshot.key: link.first_link, **keys}
+        return keys
+
+    def fenced_states(self) -> list[str]:
+        """Return the URLs of the states that fenced runs have saved, oldest first (Rule A10)."""
+        return [self.bucket.url_of(f"{_FENCED}/{name}") for name in self.bucket.children(_FENCED)]
 
     def state(self, link: ChainLink, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
         """Download the saved state up to and including ``link``. Raises StorageCorrupt, which names the bad object."""
@@ -151,7 +178,7 @@ class Chain:
     def append(self, link: ChainLink, previous: ChainLink | None, segment: Segment | None = None) -> ChainEnd:
         """Try to write the link after ``previous``, and return the chain's end, possibly another writer's link."""
         whole = link if segment is None else replace(link, log=encode_segment(segment))
-        is_written = self.bucket.create(key_of(link.number), encode_link(whole))
+        is_written = self._create(whole)
         if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
             return ChainEnd(link, is_whole=True)
         end = self.end()
@@ -199,6 +226,12 @@ class Chain:
         """Write a snapshot, in the format of a backup."""
         self.bucket.put(snapshot.key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
 
+    def upload_fenced(self, snapshot: SnapshotRef, data: bytes | ChunkedBytes, ensemble: str) -> str:
+        """Write the last state of a fenced run beside the chain, as a backup, and return its URL (Rule A10)."""
+        key = f"{_FENCED}/{fenced_name(snapshot)}"
+        self.bucket.put(key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
+        return self.bucket.url_of(key)
+
     def prune(self, last: ChainLink, retention_s: float) -> None:
         """Delete the snapshots and links that are needed only for states over ``retention_s`` older than ``last``."""
         kept = self.search(self.first_number(), last.number, lambda link: link.age_s <= last.age_s - retention_s)
@@ -210,6 +243,20 @@ class Chain:
             self.bucket.delete([key_of(number) for number in numbers if number < kept.first_link])
             if numbers and numbers[-1] >= kept.first_link:
                 return
+
+    def _create(self, link: ChainLink) -> bool:
+        """Return True if this call has written a link, and False if there is a link of that number."""
+        key = key_of(link.number)
+        failure = ArchiveUnavailable(f"Cannot write {self.bucket.url_of(key)}: another write to it is under way.")
+        try:
+            if self.bucket.create(key, encode_link(link)):
+                return True
+        except ArchiveUnavailable as error:
+            failure = error
+        with suppress(ArchiveUnavailable):  # A run that may only read must still learn that it is fenced.
+            if self.bucket.exists(key):
+                return False
+        raise failure
 
     def _is_whole(self, link: ChainLink) -> bool:
         """Return whether the snapshot that ``link`` names exists. If it names none, return whether link 1 exists."""

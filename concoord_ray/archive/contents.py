@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import msgspec
 
@@ -13,6 +14,8 @@ from concoord_ray.errors import StorageCorrupt
 
 #: The number of links that are downloaded at once.
 _AT_ONCE = 16
+#: Of the objects that the latest state needs, at most so many are named as missing.
+_MOST_MISSING = 5
 
 
 class ListedSnapshot(msgspec.Struct, frozen=True):
@@ -41,8 +44,10 @@ class Contents(msgspec.Struct, frozen=True):
     last_written: str
     hosts: tuple[str, ...]
     snapshots: tuple[ListedSnapshot, ...]
-    #: The missing or damaged links and snapshots that this listing has found. It does not check all of them.
+    #: The missing or damaged links and snapshots that this listing has found. Of the older ones it checks only a few.
     faults: tuple[str, ...]
+    #: The URLs of the last states of owners that were replaced while they ran. The archive may lack their last calls.
+    fenced: tuple[str, ...]
 
 
 def list_archives(url: str, name: str | None = None) -> list[Contents]:
@@ -68,8 +73,7 @@ def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
     after_gaps = {each.number: each for each in links.values() if each and each.follows_gap}
     before_gaps = ((read(number - 1), link) for number, link in after_gaps.items() if number > oldest.number)
     gaps = tuple((time_text(before.as_of_ns), time_text(link.as_of_ns)) for before, link in before_gaps if before)
-    if last.snapshot is not None and last.snapshot.key not in keys:
-        faults.append(f"{chain.bucket.url_of(last.snapshot.key)} is missing.")
+    faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
     has_state = last.next_slot != NO_STATE
     return Contents(
         name,
@@ -85,5 +89,6 @@ def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
             ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(link.wall_ns) if link else "")
             for key, link in links.items()
         ),
-        tuple(sorted(faults)),
+        tuple(sorted(set(faults))),
+        tuple(chain.fenced_states()),
     )

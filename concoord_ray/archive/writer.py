@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -36,6 +37,8 @@ _SLOTS, _LINKS = 16384, 512
 #: The log that is kept for the archive is at most ``max_log_bytes`` divided by this number.
 _PART_OF_FULL_LOG = 4
 _SIGNS_OF_LIFE = 3
+#: The time between two checks that all that a restore needs is there, if no ``flush`` asks for one.
+_CHECK_INTERVAL_S = 30.0
 
 
 class _Stage(enum.Enum):
@@ -59,10 +62,15 @@ class ChainWriter:
         self.has_written = False
         #: The cluster that the release is to name.
         self.hands_over_to: Successor | None = None
+        #: All that a restore of ``checked_slot`` needs was there, at a moment after the archive had got that slot.
+        #: A check is due until this has reached ``flushed_slot``.
+        self.checked_slot, self.flushed_slot = NO_STATE, 0
         self._run = run
         self._config = config
-        #: Whether the snapshot that ``last`` names exists in the bucket.
-        self._is_whole = True
+        #: The highest link that is known to be missing, or whose snapshot is. A restore has to begin after that link.
+        self._missing_link = 0
+        self._checked_at_s = -math.inf
+        self._has_check_failed = False
         self._has_failed = False
         #: Whether the last link was too small for all that was waiting.
         self._has_more = False
@@ -106,10 +114,16 @@ class ChainWriter:
     def next_slot(self) -> int:
         """The archive can restore every slot below this one."""
         is_ours = self.last is not None and self.successor is None
-        return self.last.next_slot if self.last is not None and is_ours and self._is_whole else NO_STATE
+        return self.last.next_slot if self.last is not None and is_ours and self.is_whole else NO_STATE
 
-    def follow(self) -> None:
+    @property
+    def is_whole(self) -> bool:
+        """Whether nothing that a restore of the last link needs is known to be missing."""
+        return self.last is None or self.last.first_link > self._missing_link
+
+    def follow(self, applied_slot: int) -> None:
         """Forget the end of the chain, because another replica may lead and write."""
+        self.flushed_slot = applied_slot  # A follower may have skipped a flush, by taking a snapshot from a peer.
         if not self.is_over:
             self.last, self.has_written, self._has_failed = None, False, False
             self._written_at_s, self._born_at_s = -math.inf, None
@@ -169,14 +183,16 @@ class ChainWriter:
         link = replace(link, age_s=self._age_s(last, now_s))
         if new is not None and new.slot <= link.next_slot:
             link = replace(link, snapshot=new)
-        if _has_all(replica, link) and (self._is_whole or link.snapshot is new):
+        if _has_all(replica, link) and (self.is_whole or link.snapshot is new):
             link = replace(link, kind=LinkKind.RELEASE, successor=self.hands_over_to)
         self._written_at_s, self._has_more = now_s, bool(segment.values) and link.next_slot < applied_slot
         return link, segment if segment.values else None
 
     def found(self, last: ChainLink, *, is_whole: bool, was_writing: bool) -> None:
         """Record the end of the chain, as found by reading it or by an attempt to write a link."""
-        self.last, self._is_whole, self._has_failed = last, is_whole, False
+        self.last, self._has_failed = last, False
+        if not is_whole:
+            self._missing_link = max(self._missing_link, last.first_link)
         self.has_written |= was_writing and self.successor is None
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
             self.wanted_slot = 0
@@ -194,10 +210,29 @@ class ChainWriter:
 
     def _continues(self, log: Learner) -> bool:
         """Return whether the chain can go on with this replica's log, without a new snapshot."""
-        return self.last is not None and self._is_whole and self.last.next_slot >= log.first_slot
+        return self.last is not None and self.is_whole and self.last.next_slot >= log.first_slot
 
     def _may_release(self, replica: Replica) -> bool:
-        return self.last is not None and self._is_whole and _has_all(replica, self.last)
+        return self.last is not None and self.is_whole and _has_all(replica, self.last)
+
+    # Checks (Rule A8).
+
+    def is_check_due(self, now_s: float) -> bool:
+        """Return whether to check now that all that a restore of the last link needs is there."""
+        since_s = now_s - self._checked_at_s
+        if self.next_slot == NO_STATE or not self.has_written:
+            return False
+        if self._has_check_failed:
+            return since_s >= _INTERVAL_S
+        return since_s >= _CHECK_INTERVAL_S or self.checked_slot < self.flushed_slot <= self.next_slot
+
+    def checked(self, link: ChainLink, missing: Collection[int] | None, now_s: float) -> None:
+        """Record the check of ``link``: the numbers of the links that are missing, or None if the check has failed."""
+        self._checked_at_s, self._has_check_failed = now_s, missing is None
+        if missing:
+            self._missing_link = max(self._missing_link, *missing)
+        elif missing is not None:
+            self.checked_slot = link.next_slot
 
     # Snapshots.
 

@@ -202,6 +202,7 @@ def _as_text(contents: Contents) -> str:
         *(("but not", f"from {begin} to {end}") for begin, end in contents.gaps),
         ("snapshots", f"{len(contents.snapshots)}{', the newest are' if len(shown) < len(contents.snapshots) else ''}"),
         *(("", f"{each.time}  slot {each.slot}  {each.url}".strip()) for each in shown),
+        *(("fenced", url) for url in contents.fenced),
         *(("damage", fault) for fault in contents.faults),
     ]
     return "\n".join([f"Ensemble {contents.name!r} in {printable(contents.url)}", *columns(rows, "  ")])

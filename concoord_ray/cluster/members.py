@@ -41,7 +41,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.protocol.commands import Lookup, NextSlot, Quarantine
+from concoord_ray.protocol.commands import Flush, Lookup, Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
@@ -368,15 +368,15 @@ def await_answer(client: Client, timeout_s: float) -> None:
 
 
 def await_archive(client: Client, timeout_s: float) -> None:
-    """Wait until the archive has every call that has been acknowledged so far. This implements ``flush``.
+    """Wait until the archive has every call that has been acknowledged so far, and is whole: see ``flush``.
 
     It needs no Ray, because the leader's reports on the archive reach the client in the directory.
     """
     until_s, name = time.monotonic() + timeout_s, client.boot.name
     if not client.boot.config.archive:
         raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
-    slot, sleeper = client.call(NextSlot(), readonly=True, timeout_s=timeout_s), Sleeper()
-    while (report := ownership.best_report(client.directory.members)) is None or report.next_slot < slot:
+    slot, sleeper = client.call(Flush(), timeout_s=timeout_s), Sleeper()
+    while (report := ownership.best_report(client.directory.members)) is None or report.checked_slot < slot:
         if report is not None and report.is_released:
             return
         if client.is_closed or (report is not None and report.fenced):
@@ -679,7 +679,8 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
     They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
     """
     if report is not None and report.is_ending:
-        return [report.fenced or f"This run serves no more calls: it hands over to the archive. {report.error}".strip()]
+        ending = report.fenced or "This run serves no more calls: it hands over to the archive."
+        return [f"{ending} {report.error}".strip()]
     if report is None or not (report.error or report.is_late):
         return []
     return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]

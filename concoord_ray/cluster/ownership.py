@@ -223,7 +223,9 @@ def _replicas(plan: Plan) -> list[actors.Key]:
 def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
     """Return the leader's ``ArchiveReport``, or None. If several replicas claim to lead, return the most advanced."""
     found = (each.archive for each in reports if each.archive is not None)
-    return max(found, key=lambda each: (each.is_over, each.next_slot, each.has_written), default=None)
+    return max(
+        found, key=lambda each: (each.is_over, bool(each.fenced), each.next_slot, each.has_written), default=None
+    )
 
 
 def find_report(plan: Plan) -> ArchiveReport | None:

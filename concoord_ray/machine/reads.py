@@ -15,7 +15,6 @@ from concoord_ray.protocol.commands import (
     ListUses,
     ListWaits,
     Lookup,
-    NextSlot,
     encode_message,
 )
 from concoord_ray.protocol.marker import mark
@@ -81,7 +80,6 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
     ListObjects: _list_objects,
-    NextSlot: lambda state, _: value(state.next_slot),
     ListUses: _list_uses,
     ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
     DescribeObject: _describe,

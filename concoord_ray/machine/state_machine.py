@@ -62,6 +62,7 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     ExpireSession,
+    Flush,
     Keep,
     ObjectInfo,
     OpenSession,
@@ -140,6 +141,7 @@ class StateMachine:
             CloseSession: self._close_session,
             EndSession: self._end_other_session,
             Resize: self._resize,
+            Flush: self._flush,
         }
 
     @property
@@ -463,6 +465,10 @@ class StateMachine:
             return found
         self.calls.end_session(self.state.sessions[command.session])
         return value(found)
+
+    def _flush(self, _session: Session, _seq: int, _command: Flush) -> Answer:
+        slot = self.calls.applied.flushed_slot = self.next_slot + 1
+        return value(slot)
 
     def _resize(self, _session: Session, _seq: int, command: Resize) -> Answer:
         state = self.state

@@ -465,8 +465,11 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     unnamed: bool = False
 
 
-class NextSlot(_Command, frozen=True, array_like=True, tag=47):
-    """Read: return the first slot that is not executed. Every command answered before this read is in a lower slot."""
+class Flush(_Command, frozen=True, array_like=True, tag=47):
+    """Ask the leader to check the archive, as soon as that has this slot. The result is the number of the next slot.
+
+    This is no read, because it needs a slot of its own: a check that covers that slot cannot be older than the flush.
+    """
 
 
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
@@ -619,7 +622,7 @@ Command = Union[
     Acknowledge,
     Lookup,
     ListObjects,
-    NextSlot,
+    Flush,
     EndTask,
     Resize,
     Construct,

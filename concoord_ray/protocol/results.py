@@ -103,6 +103,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: One verdict for each command that raised. It applies only if the command did not raise on the leader (Rule R24).
     raised: list[Verdict] = []
     last_token: int = 0
+    #: The result of the last ``Flush`` among these slots; 0 if there was none.
+    flushed_slot: int = 0
     #: All quarantined objects; None if they have not changed.
     quarantined: tuple[Quarantine, ...] | None = None
     #: Whether the next deadline is an alarm's. An alarm must ring on time, while a timeout may wait for the next tick.

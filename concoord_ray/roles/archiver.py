@@ -8,20 +8,26 @@ snapshot does not hold up the log.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import shutil
 import time
 from collections.abc import Coroutine, Iterable
+from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any
 
-from concoord_ray.archive.chain import Chain, time_text
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.archive.chain import Chain, fenced_name, time_text
 from concoord_ray.archive.link import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
 from concoord_ray.archive.writer import ChainWriter
-from concoord_ray.disk.files import directory_of
+from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.segments import Segment
-from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport
+from concoord_ray.roles.directory import ArchiveReport, Boot, HostInfo, MemberReport
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
@@ -29,7 +35,11 @@ from concoord_ray.serving.transfer import Snapshot
 
 #: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0
-_LOG, _SNAPSHOT, _PRUNING, _TIDYING = "log", "snapshot", "pruning", "tidying"
+#: A fenced run tries so often to save its state in the bucket, at this interval, before it also tries its disk.
+_FENCED_ATTEMPTS, _FENCED_RETRY_S = 3, 1.0
+_LOG, _SNAPSHOT, _CHECK, _PRUNING, _TIDYING = "log", "snapshot", "check", "pruning", "tidying"
+_SAVING = "saving of the last state"
+_REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
 
 
 def run_info(boot: Boot) -> RunInfo:
@@ -55,7 +65,7 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, participant: Participant, service: Service) -> None:
+    def __init__(self, participant: Participant, service: Service, host: HostInfo) -> None:
         boot = participant.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
@@ -67,6 +77,12 @@ class Archiver:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
         self._prune_at_s = 0.0
+        #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
+        #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
+        self._saved_to = ""
+        self._host, self._refuge = host.host, Path(boot.config.storage or Path(host.scratch).parent)
+        #: The newest ``ArchiveReport.last_link`` of any leader.
+        self._reported_link = b""
         #: When the archive was last known to lack nothing.
         self._complete_at_s = time.monotonic()
         service.replica.truncation.archive_slot = 0
@@ -77,11 +93,12 @@ class Archiver:
         """Begin the requests that are due."""
         replica, writer = self._service.replica, self.writer
         if not (replica.is_leader or writer.is_over):
-            writer.follow()
+            writer.follow(replica.truncation.applied_slot)
             others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
             if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
                 self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)
                 writer.may_have_stopped &= not (leader.archive and leader.archive.is_working)
+                self._reported_link = (leader.archive and leader.archive.last_link) or self._reported_link
             self.report = None
         else:
             if _LOG not in self._tasks and writer.may_look(now_s):
@@ -91,13 +108,21 @@ class Archiver:
                 clocks = time.time_ns(), self._service.now_ns(time.monotonic())
                 self._begin(_LOG, self._append(writer.last, *writer.next_link(replica, members, now_s, *clocks)))
             writer.begin_snapshot(replica, now_s)
+            if _CHECK not in self._tasks and writer.last and not replica.is_ending and writer.is_check_due(now_s):
+                self._begin(_CHECK, self._check(writer.last))
             if now_s >= self._prune_at_s and writer.has_written and not (replica.is_ending or _PRUNING in self._tasks):
                 self._prune(now_s)
             self._update_report(now_s)
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
 
+    def wants_snapshot(self, applied_slot: int) -> bool:
+        """Return whether the replica is to take a snapshot now, and ``offer`` it."""
+        return self._wants_to_save(applied_slot) or self.writer.wants_snapshot(applied_slot)
+
     def offer(self, snapshot: Snapshot) -> None:
         """Upload a snapshot that the replica has taken, if the archive is waiting for one."""
+        if self._wants_to_save(snapshot.slot):
+            self._begin(_SAVING, self._save(snapshot))
         named = self.writer.taken(snapshot.slot, len(snapshot.data), time.time_ns())
         if named is not None:
             self._begin(_SNAPSHOT, self._upload(named, snapshot))
@@ -126,15 +151,17 @@ class Archiver:
             result = await asyncio.to_thread(*call)
         except Exception as error:
             if activity not in self._errors:
-                self._log(f"{error} Calls go on, and the {activity} is tried again.")
+                calls = "" if self._service.replica.is_ending else " Calls go on."
+                self._log(f"{error} The {activity} is tried again.{calls}")
             self._errors[activity] = str(error)
             return error
-        if self._errors.pop(activity, None) is not None:
+        if self._errors.pop(activity, None) is not None and activity != _SAVING:
             self._log(f"the {activity} succeeds again in {self._chain}")
         return result
 
     async def _look(self) -> None:
-        self._ended(await self._request(_LOG, self._chain.end), None)
+        known = msgspec.msgpack.decode(self._reported_link, type=ChainLink) if self._reported_link else None
+        self._ended(await self._request(_LOG, self._chain.end, known), None)
 
     async def _append(self, previous: ChainLink | None, link: ChainLink, segment: Segment | None) -> None:
         self._ended(await self._request(_LOG, self._chain.append, link, previous, segment), link)
@@ -148,25 +175,62 @@ class Archiver:
         if isinstance(result, Exception):
             writer.failed(now_s)
             return
-        before = writer.last
+        before, self._reported_link = writer.last, msgspec.msgpack.encode(replace(result.link, members=()))
         writer.found(result.link, is_whole=result.is_whole, was_writing=written is not None)
         if writer.is_over:
             self._service.end(now_s)
             if not writer.is_released:
                 self._log(self._fenced())
         elif not result.is_whole:
-            self._log(f"the newest snapshot in {self._chain} has been deleted; another is being uploaded")
+            self._log(f"the newest snapshot or the log in {self._chain} has been deleted; {_REPAIR}")
         elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
             self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
-        if self._service.replica.is_leader or writer.is_over:
+        self._tell(now_s)
+
+    def _tell(self, now_s: float) -> None:
+        if self._service.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
             self._participant.tell_registries()
+
+    async def _check(self, link: ChainLink) -> None:
+        result = await self._request(_CHECK, self._chain.missing, link)
+        was_whole, now_s = self.writer.is_whole, time.monotonic()
+        self.writer.checked(link, None if isinstance(result, Exception) else result.values(), now_s)
+        if was_whole and not (self.writer.is_whole or self.writer.is_over):
+            self._log(f"{self._chain.bucket.url_of(next(iter(result)))} has been deleted; {_REPAIR}")
+        self._tell(now_s)
 
     async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
         ensemble = self._participant.boot.ensemble
         result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
         self.writer.uploaded(time.monotonic(), has_failed=isinstance(result, Exception))
+
+    def _wants_to_save(self, slot: int) -> bool:
+        """Return whether this run is fenced, and has yet to save its last state, which a snapshot of ``slot`` is."""
+        if self.writer.successor is None or self.writer.is_released or self._saved_to or _SAVING in self._tasks:
+            return False
+        view = self._service.replica.view
+        return view.is_last and slot >= view.first_slot
+
+    async def _save(self, snapshot: Snapshot) -> None:
+        """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
+        boot, data = self._participant.boot, snapshot.data
+        named = SnapshotRef(0, snapshot.slot, boot.run_id, len(data), time.time_ns())
+        path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
+
+        def write() -> str:
+            write_file(path, data, ensemble=boot.ensemble, slot=snapshot.slot)
+            return f"{path} on {self._host}"
+
+        upload = partial(self._chain.upload_fenced, named, data, boot.ensemble)
+        for attempt in itertools.chain([upload] * _FENCED_ATTEMPTS, itertools.cycle((write, upload))):
+            if isinstance(result := await self._request(_SAVING, attempt), str):
+                break
+            await asyncio.sleep(_FENCED_RETRY_S)
+        self._saved_to = result
+        self._log(self._fenced())
+        self._tell(time.monotonic())
 
     def _prune(self, now_s: float) -> None:
         retention_s = self._participant.boot.config.archive_retention_s
@@ -180,26 +244,33 @@ class Archiver:
         elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
             self._complete_at_s = now_s - self._service.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
+        activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
         self.report = ArchiveReport(
             next_slot=writer.next_slot,
             snapshot_slot=0 if snapshot is None else snapshot.slot,
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
             lag_s=max(0.0, now_s - self._complete_at_s),
             has_written=writer.has_written,
-            error="" if writer.is_over else self._errors.get(_LOG) or self._errors.get(_SNAPSHOT, ""),
+            error=next(filter(None, map(self._errors.get, activities)), ""),
             is_ending=replica.is_ending,
             is_released=writer.is_released,
             fenced=self._fenced(),
+            is_saved=bool(self._saved_to),
+            checked_slot=writer.checked_slot,
+            last_link=self._reported_link,
         )
 
     def _fenced(self) -> str:
         other = self.writer.successor
         if other is None or self.writer.is_released:
             return ""
-        return (
+        text = (
             f"Another cluster has taken over {self._chain} (run {other.owner.run_id}), so this one has stopped serving "
-            f"for good. What it had not uploaded is lost."
+            f"for good. The archive may lack this one's last calls."
         )
+        if not self._saved_to:
+            return f"{text} Its state is being saved."
+        return f"{text} Its state is in {self._saved_to}: give that as source= to concoord.restore() or recover()."
 
     def _log(self, text: str) -> None:
         log_event(EventKind.ARCHIVE, self._participant.boot.name, text)

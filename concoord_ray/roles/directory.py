@@ -123,6 +123,12 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     is_released: bool = False
     #: If another run has taken the archive without a release, a text that says so; else empty.
     fenced: str = ""
+    #: Whether the fenced run has saved its last state. ``fenced`` then says where.
+    is_saved: bool = False
+    #: All that a restore needs was there, at a moment after the archive had got every slot below this one.
+    checked_slot: int = -1
+    #: The last ``ChainLink``, encoded, without its members. The next leader goes on from it if all links are deleted.
+    last_link: bytes = b""
 
     @property
     def is_late(self) -> bool:
@@ -136,8 +142,8 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_over(self) -> bool:
-        """Whether the run writes nothing more to the archive, because it has written its release or was fenced."""
-        return self.is_released or bool(self.fenced)
+        """Whether the members may be removed: the run has written its release, or is fenced and has saved itself."""
+        return self.is_released or self.is_saved
 
 
 class MemberReport(msgspec.Struct, frozen=True, array_like=True):

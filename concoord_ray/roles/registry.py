@@ -138,4 +138,5 @@ class RegistryRole(ParticipantOwner):
 
 def _notable(report: MemberReport) -> tuple[object, ...]:
     """Return the fields of a report whose change is pushed at once. A replica's progress is not among them."""
-    return report.member, report.address, report.view, report.is_leader, report.archive and report.archive.is_over
+    archive = report.archive and (report.archive.is_over, report.archive.fenced, report.archive.checked_slot)
+    return report.member, report.address, report.view, report.is_leader, archive

@@ -71,7 +71,7 @@ class ReplicaRole(ParticipantOwner):
 
     def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
         self.participant = Participant(boot, host, discovery, self, tick_interval_s=TICK_INTERVAL_S)
-        self._config = boot.config
+        self._config, self._host = boot.config, host
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=host.is_restarted)
         self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
@@ -198,7 +198,7 @@ class ReplicaRole(ParticipantOwner):
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
         self._service = Service(replica, config, now_s, os.urandom, self.participant.boot.generation)
         if config.archive:
-            self._archiver = Archiver(self.participant, self._service)
+            self._archiver = Archiver(self.participant, self._service, self._host)
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
@@ -470,7 +470,7 @@ class ReplicaRole(ParticipantOwner):
     def _needs_snapshot(self, service: Service) -> bool:
         if time.monotonic() < self._snapshot_not_before_s or service.state.is_wrong:
             return False
-        if self._archiver is not None and self._archiver.writer.wants_snapshot(service.applied_slot):
+        if self._archiver is not None and self._archiver.wants_snapshot(service.applied_slot):
             return True
         is_asked = any(slot <= service.applied_slot for slot, _ in self._snapshot_requests)
         is_due = self._snapshot_store.is_due(service.replica)
@@ -526,6 +526,8 @@ class ReplicaRole(ParticipantOwner):
             service.executed(applied, time.monotonic())
             self._is_alarm_next = applied.is_alarm_next
             self._wake_for_alarm(service)
+            if applied.flushed_slot and self._archiver is not None:
+                self._archiver.writer.flushed_slot = applied.flushed_slot
             if applied.verdicts:
                 self.archive_snapshot(applied.next_slot)
                 self._snapshot_not_before_s, self._verdict_slot = 0.0, applied.next_slot

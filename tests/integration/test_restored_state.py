@@ -14,7 +14,7 @@ import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.attachment import attachment_to
-from concoord_ray.protocol.commands import NextSlot
+from concoord_ray.protocol.commands import Flush
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, await_restart, kill, kill_with_data, leader
 from tests.integration.waiting import until
@@ -186,7 +186,7 @@ def test_an_object_that_cannot_be_pickled_is_quarantined_and_the_others_are_save
     large = concoord.Map.options(name="large", ensemble=name).remote({"a": bytes(2 << 20)})
     assert [turns.give() for _ in range(100)][-1] == 100
     turns.spoil()
-    spoilt_below = attachment_to(name).client.call(NextSlot(), readonly=True)
+    spoilt_below = attachment_to(name).client.call(Flush())
     concoord.backup(tmp_path / "backup", name)
     (found,) = until(lambda: concoord.status(name).quarantined)
     assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in found.cause

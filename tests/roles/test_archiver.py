@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import re
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from concoord_ray import Counter, Map
+from concoord_ray.api.sources import read_source
 from concoord_ray.archive import writer
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import ChainLink, LinkKind
+from concoord_ray.archive.chain import Chain, key_of
+from concoord_ray.archive.contents import list_archives
+from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.moments import state_at
 from concoord_ray.cluster.members import _clock_notes, await_archive
 from concoord_ray.cluster.ownership import await_vacancy, best_report, members_answer
@@ -24,8 +30,9 @@ from concoord_ray.errors import ArchiveUnavailable, ConcoordError, Configuration
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved import SavedState
-from concoord_ray.roles import registry
+from concoord_ray.roles import archiver, registry
 from concoord_ray.roles.directory import ArchiveReport
+from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.certificates import use
 from tests.support.members import PATIENCE_S, Members, members
@@ -61,6 +68,19 @@ class Archived:
     def count(self) -> int:
         return self.count_in(self.chain.state(self.last()))
 
+    def take_over(self) -> RunInfo:
+        """Claim the archive for another run."""
+        other = replace(self.last().owner, run_id="other", ensemble="other", history="other")
+        until(lambda: self.chain.claim(other, self.last()))
+        return other
+
+    def count_saved_by_fenced(self) -> tuple[int, str]:
+        """Wait until the fenced run is over. Return the count in the state that it has saved, and where that is."""
+        (source,) = re.findall(
+            r"Its state is in (\S+?)(?::| on \S+:) give", self.await_report(attrgetter("is_over")).fenced
+        )
+        return self.count_in(read_source(source, self.ensemble.name, None, lambda *_: None).saved), source
+
     def await_report(self, holds: Callable[[ArchiveReport], object]) -> ArchiveReport:
         until_s = time.monotonic() + PATIENCE_S
         while (report := best_report(self.ensemble.directory().members)) is None or not holds(report):
@@ -73,6 +93,7 @@ class Archived:
 def archived(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Archived]:
     monkeypatch.setattr(writer, "_INTERVAL_S", 0.02)
     monkeypatch.setattr(writer, "_UPLOAD_RETRY_S", 0.02)
+    monkeypatch.setattr(archiver, "_FENCED_RETRY_S", 0.02)
     monkeypatch.setattr(registry, "_PUSH_INTERVAL_S", 0.02)
     with members(archive=f"file://{tmp_path}", **getattr(request, "param", {})) as ensemble:
         yield Archived(ensemble, tmp_path)
@@ -183,12 +204,59 @@ def test_a_late_upload_of_the_same_slot_replaces_no_snapshot(archived: Archived)
     assert archived.count() == 0
 
 
-def test_an_archive_that_is_deleted_is_written_again(archived: Archived) -> None:
+def delete(archived: Archived, piece: str) -> None:
+    """Delete a folder of the archive, or one link that a restore needs."""
+    with archived.ensemble.paused():
+        if piece == "one link":
+            archived.chain.bucket.delete([key_of(archived.last().first_link)])
+        else:  # A write that is under way may have a file open.
+            (archived.directory / archived.ensemble.name / piece).rename(archived.directory / "deleted")
+
+
+@pytest.mark.parametrize("piece", ["snapshots", "log", "one link", ""])
+def test_a_flush_returns_only_when_what_was_deleted_is_written_again(archived: Archived, piece: str) -> None:
     archived.await_report(lambda report: report.snapshot_slot > 0)
-    shutil.rmtree(archived.directory / archived.ensemble.name / "snapshots")
     archived.add(3)
     archived.flush()
+    archived.flush()
+    delete(archived, piece)
+    archived.flush()
     assert archived.count() == 3
+
+
+def test_a_deleted_link_is_noticed_without_a_flush(archived: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+    archived.add(3)
+    named = archived.await_report(lambda report: report.snapshot_slot > 0).snapshot_slot
+    archived.flush()
+    archived.flush()
+    delete(archived, "one link")
+    assert list_archives(archived.ensemble.config.archive)[0].faults
+    monkeypatch.setattr(writer, "_CHECK_INTERVAL_S", 0.02)
+    archived.await_report(lambda report: report.snapshot_slot > named)
+    assert archived.count() == 3
+
+
+@pytest.mark.parametrize("archived", [{"replicas": 2}], indirect=True)
+def test_the_next_leader_writes_a_deleted_log_again(archived: Archived) -> None:
+    archived.add(3)
+    archived.flush()
+    archived.flush()
+    (leader,) = (each.member for each in archived.ensemble.directory().members if each.is_leader)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", refuse)
+        delete(archived, "log")
+        archived.ensemble.stop(Role.REPLICA, leader.index)
+    archived.flush()
+    assert archived.count() == 3
+
+
+def test_a_flush_fails_if_the_archive_cannot_be_checked(archived: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+    archived.flush()
+    monkeypatch.setattr(Chain, "missing", refuse)
+    with ThreadPoolExecutor(1) as pool:
+        flushing = pool.submit(archived.flush, 0.5)
+        assert archived.await_report(lambda report: report.error).error == "The bucket is down."
+        assert isinstance(flushing.exception(), ConcoordError)
 
 
 def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archived) -> None:
@@ -206,9 +274,7 @@ def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archi
 @pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 3.0}], indirect=True)
 def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(archived: Archived) -> None:
     archived.flush()
-    other = replace(archived.last().owner, run_id="other", ensemble="other", history="other")
-    while not archived.chain.claim(other, archived.last()):
-        pass
+    other = archived.take_over()
     assert "Another cluster has taken over" in archived.await_report(lambda report: report.fenced).fenced
     with pytest.raises(ConcoordError):
         archived.add(1)
@@ -216,6 +282,44 @@ def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(a
     while not ((view := archived.ensemble.directory().newest_view()) and view.is_last):
         assert time.monotonic() < until_s
     assert archived.last().owner == other
+
+
+@pytest.mark.parametrize("may_write", [True, False])
+def test_a_fenced_run_saves_the_calls_that_the_archive_lacks(archived: Archived, may_write: bool) -> None:
+    archived.add(5)
+    archived.await_report(lambda report: report.snapshot_slot > 0)
+    archived.flush()
+    create, test_thread = Bucket.create, threading.current_thread()
+
+    def create_for_test_only(bucket: Bucket, key: str, data: bytes) -> bool:
+        if threading.current_thread() is not test_thread:
+            refuse()
+        return create(bucket, key, data)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", create_for_test_only)
+        if not may_write:
+            patch.setattr(Bucket, "put", refuse)
+        archived.add(252)
+        archived.take_over()
+        count, source = archived.count_saved_by_fenced()
+    archived.chain.prune(archived.last(), 0.0)
+    assert count == 257
+    assert list_archives(archived.ensemble.config.archive)[0].fenced == ((source,) if may_write else ())
+    if not may_write:
+        Path(source).unlink()
+
+
+def test_a_run_saves_its_state_if_its_archive_was_deleted_and_begun_anew(archived: Archived) -> None:
+    archived.add(5)
+    archived.await_report(lambda report: report.snapshot_slot > 0)
+    archived.flush()
+    other = replace(archived.last().owner, run_id="other", ensemble="other", history="other")
+    with archived.ensemble.paused():
+        (archived.directory / archived.ensemble.name).rename(archived.directory / "deleted")
+        assert archived.chain.claim(other, None)
+    archived.add(1)
+    assert archived.count_saved_by_fenced()[0] == 6
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, decode_link
+from concoord_ray.disk.files import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import decode_batch
@@ -42,7 +44,7 @@ class LinksAreTheLog:
 
 
 class ArchiveIsRestorable:
-    """At every moment, the last link's snapshot and all slots after it are in the bucket."""
+    """The last link's snapshot and all slots after it are in the bucket: always, or soon after a loss."""
 
 
 class WritersKnowTheChain:
@@ -57,6 +59,10 @@ class FencedRunsStop:
     """A replica that has seen another run's link serves nobody, and soon no other replica does, whoever leads."""
 
 
+class FencedRunsSaveEverything:
+    """A fenced run reports that it is over only when it has saved a snapshot that has all its commands."""
+
+
 class ArchiveCatchesUp:
     """After all is healed, the archive gets every executed slot, and the release if one was asked for."""
 
@@ -68,6 +74,8 @@ class Objects:
         self.content: dict[str, bytes] = {}
         #: The links as they were first written, also those that are deleted now.
         self.chain: list[ChainLink] = []
+        #: The highest link that somebody else than a writer has deleted.
+        self.lost_link = 0
         self._watch = watch
 
     def write(self, key: str, data: bytes) -> None:
@@ -87,6 +95,17 @@ class Objects:
         self._watch.counts["deleted pieces"] += sum(self.content.pop(key, None) is not None for key in keys)
         self._check_restorable()
 
+    def lose_links(self) -> None:
+        """Delete the links that a restore needs, except the last, as a careless operator might."""
+        last = self.chain[-1]
+        for self.lost_link in range(last.first_link, last.number):
+            self.content.pop(key_of(self.lost_link), None)
+            self._watch.counts["lost links"] += 1
+
+    @property
+    def is_whole(self) -> bool:
+        return self.chain[-1].first_link > self.lost_link
+
     def _check_next(self, link: ChainLink) -> None:
         counts = self._watch.counts
         counts.update({f"links: {link.kind.value}": 1, "gaps": int(link.follows_gap)})
@@ -102,7 +121,7 @@ class Objects:
 
     def _check_restorable(self) -> None:
         last = self.chain[-1] if self.chain else None
-        if last is None:
+        if last is None or not self.is_whole:
             return
         if last.snapshot is not None and last.snapshot.key not in self.content:
             raise Broken(ArchiveIsRestorable(), f"link {last.number} names {last.snapshot.key}, which is not there")
@@ -167,6 +186,11 @@ class WatchedArchiver(Archiver):
         if last is not None and last.owner.run_id == _RIVAL and self._service._standing[0]:
             raise Broken(FencedRunsStop(), f"{me} has seen link {last.number} of the rival, and serves")
 
+    def _tell(self, now_s: float) -> None:
+        super()._tell(now_s)
+        if self.report is not None and self.report.fenced and self.report.is_over:
+            self.stack.check_saved(self._saved_to)
+
 
 class ArchivedStack(FullStack):
     """A cluster with an archive. By the seed, its run goes on, ends in order, or may be taken over."""
@@ -201,6 +225,8 @@ class ArchivedStack(FullStack):
             self.scheduler.after(self._end_at_s, self._ask_to_end)
         if self._has_rival:
             self._rival.spawn(self._take_over())
+        elif (rng := self.scheduler.stream("operator")).random() < 0.4:
+            self.scheduler.after(rng.uniform(0, self.scenario.faults.storm_s), self.objects.lose_links)
 
     @property
     def may_end(self) -> bool:
@@ -297,12 +323,24 @@ class ArchivedStack(FullStack):
         last = self.objects.chain[-1]
         if last.owner.run_id == _RIVAL:
             lives = [each for each in self.replicas.values() if each.host.state is HostState.UP and each.has_begun]
-            return self.watch.epochs.views[-1].is_last and all(each.replica.is_ending for each in lives)
+            is_over = any(each.role._archiver.report and each.role._archiver.report.is_over for each in lives)
+            return is_over and self.watch.epochs.views[-1].is_last and all(each.replica.is_ending for each in lives)
         if self._end_at_s is not None:
             return last.kind is LinkKind.RELEASE
-        return any(last.next_slot >= each.replica.learner.next_slot for each in self.leaders)
+        return self.objects.is_whole and any(last.next_slot >= each.replica.learner.next_slot for each in self.leaders)
+
+    def _slots_with_commands(self) -> list[int]:
+        return [slot for slot, value in self.watch.slots.decided.items() if decode_batch(value).entries]
+
+    def check_saved(self, place: str) -> None:
+        """Check the state that a fenced run has saved, in the bucket or on a disk."""
+        key = place.removeprefix(self._chain.bucket.url_of(""))
+        data = self.objects.content.get(key) if key != place else Path(place.partition(" on ")[0]).read_bytes()
+        self.watch.counts["saved states"] += 1
+        if not data or parse_file(data, place)[0].slot <= max(self._slots_with_commands(), default=-1):
+            raise Broken(FencedRunsSaveEverything(), f"the state in {place!r} lacks commands")
 
     def _check_release(self, link: ChainLink) -> None:
-        later = [slot for slot, value in self.watch.slots.decided.items() if decode_batch(value).entries]
+        later = self._slots_with_commands()
         if link.snapshot is None or link.snapshot.slot != link.next_slot or max(later, default=-1) >= link.next_slot:
             raise Broken(ReleaseHasEverything(), f"slot {max(later)} has commands, and the release is {link.snapshot}")

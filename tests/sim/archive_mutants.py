@@ -17,6 +17,7 @@ from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.roles.directory import ArchiveReport
 from concoord_ray.serving.service import Service
 from tests.sim.mutants import Mutant, replacing
 from tests.sim.scenario import Kind
@@ -122,6 +123,13 @@ ARCHIVE = (
         30,
     ),
     _mutant("a fenced leader only steps down", replacing(Service, "end", _stops_alone), "FencedRunsStop", 40),
+    _mutant(
+        "a fenced run is over at once",
+        lambda: patch.object(ArchiveReport, "is_over", property(lambda self: self.is_released or bool(self.fenced))),
+        "FencedRunsSaveEverything",
+        40,
+    ),
+    _mutant("only the snapshot is checked", replacing(Chain, "missing", lambda *_: {}), "ArchiveCatchesUp", 60),
     _mutant(
         "the log is kept for the archive without a limit",
         replacing(ChainWriter, "needed_slot", _keeps_the_whole_log),

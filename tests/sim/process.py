@@ -33,7 +33,7 @@ from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, links
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import replica, stored_log, supervisor
+from concoord_ray.roles import archiver, replica, stored_log, supervisor
 from concoord_ray.serving import transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
@@ -470,6 +470,8 @@ _REPLACED: dict[Any, Any] = {
 _TIMES = (
     (writer, "_INTERVAL_S", 0.15),
     (writer, "_SNAPSHOT_INTERVAL_S", 0.2),
+    (writer, "_CHECK_INTERVAL_S", 1.0),
+    (archiver, "_FENCED_RETRY_S", 0.2),
     (writer, "_UPLOAD_RETRY_S", 0.3),
     (writer, "_UPLOAD_BACKOFF", (1,)),
     (supervisor, "_STANDBY_AGE_S", 0.3),
