@@ -21,6 +21,7 @@ from concoord_ray.api.ensemble import ps as ps
 from concoord_ray.api.ensemble import resume as resume
 from concoord_ray.api.ensemble import shutdown as shutdown
 from concoord_ray.api.ensemble import status as status
+from concoord_ray.api.ensemble import take_over as take_over
 from concoord_ray.api.handle import Handle as Handle
 from concoord_ray.api.handle import Method as Method
 from concoord_ray.api.recovery import backup as backup

@@ -22,38 +22,30 @@ from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
 import ray
-from msgspec.structs import replace
 
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import LinkKind
-from concoord_ray.cluster import actors, environment, ownership, records
+from concoord_ray.archive.standing import Wish
+from concoord_ray.cluster import actors, environment, records, wishes
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
-from concoord_ray.cluster.guest import guest_run
-from concoord_ray.cluster.liaison import start_guest, start_liaison
+from concoord_ray.cluster.liaison import first_run
+from concoord_ray.cluster.lookout import find_stopped
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     await_answer,
     await_archive,
-    await_nodes,
     build,
     check_disks,
     destroy,
     gather_status,
-    is_cluster_ending,
-    missing_nodes,
     resize,
     shut_down_error,
-    stop,
 )
-from concoord_ray.cluster.records import NameRecord, Phase, Plan, Run
-from concoord_ray.cluster.restart import find_data
-from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, variable_of, with_environment
+from concoord_ray.cluster.records import NameRecord, Plan, Run
+from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost
-from concoord_ray.paxos.membership import Size
+from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.protocol.commands import (
     Delete,
     DescribeObject,
@@ -101,7 +93,7 @@ class Ensemble:
     def __init__(self, plan: Plan) -> None:
         # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
         self._name, self._id, self._config = plan.name, plan.ensemble, plan.config
-        self._run_id = plan.run_id
+        self._run_id = plan.first_run_id
 
     def __repr__(self) -> str:
         return f"<concoord ensemble {self.name!r} {self.id}>"
@@ -126,7 +118,7 @@ class Ensemble:
 
         Raises ConfigurationError if no ensemble with this ``id`` runs.
         """
-        if (found := status(self.name)).id != self.id:
+        if (found := status(self.name)).id != self.id and self._own_plan() is None:
             raise shut_down_error(self.name)
         return found
 
@@ -155,9 +147,9 @@ class Ensemble:
             _shut_down(plan, force=force, timeout_s=timeout_s)
 
     def _own_plan(self) -> Plan | None:
-        """Return the plan of this object's run, None if it has ended. A guest's run goes on in its takeover."""
+        """Return the plan of this object's run, or of the one that has succeeded it; None after a shutdown."""
         plan = _find_plan(self.name)
-        return plan if plan is not None and self._run_id in (plan.run_id, plan.replaced_guest or None) else None
+        return plan if plan is not None and plan.first_run_id == self._run_id else None
 
 
 def _find_plan(name: str) -> Plan | None:
@@ -175,6 +167,7 @@ def init(
     registries: int | None = None,
     storage: str | Path | None = None,
     archive: str | None = None,
+    takeover: bool | None = None,
     placement: str | None = None,
     label_selector: Mapping[str, str] | None = None,
     failure_domain: str | None = None,
@@ -208,7 +201,9 @@ def init(
     the run that last wrote to the archive did not shut down cleanly, ``init`` waits until that run has been silent for
     ``archive_takeover_s``, and warns of what may be missing. Raises ArchiveUnavailable or StorageCorrupt if the archive
     cannot be read. If another cluster runs the ensemble, this cluster becomes its guest: its clients call the other
-    cluster's members, and it takes over when that cluster's run ends.
+    cluster's members, and it takes over when that cluster's run ends. With ``takeover=False``, or
+    ``CONCOORD_TAKEOVER=0``, it starts no members and is only a client, so ``init`` waits until some cluster runs the
+    ensemble. That has no effect on a cluster that has members already.
 
     Members are kept on separate nodes, also as nodes come and go. With ``placement="SPREAD"`` members share nodes while
     there are too few nodes; with ``STRICT_SPREAD`` they never do. ``label_selector`` restricts the nodes, in Ray's
@@ -228,10 +223,29 @@ def init(
     settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
     settings.update(storage=storage, archive=archive, runtime_env=runtime_env)
-    return start_or_attach(or_default(name), settings, {}, timeout_s)
+    if takeover is not None and type(takeover) is not bool:
+        raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
+    wish = None if takeover is None else Wish.STAND_BY if takeover else Wish.CALL
+    return start_or_attach(or_default(name), settings, {}, timeout_s, wish)
 
 
-def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float) -> Ensemble:
+def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: Any) -> Ensemble:
+    """Have the cluster that owns the ensemble's archive hand it over to this one now, and wait until this one serves.
+
+    Use it when this cluster's classes need libraries that the other cluster lacks. The hand-over is an orderly one: no
+    call is lost, and callers in both clusters keep their sessions and notice only a pause. The other cluster becomes a
+    guest, so it takes over again if this one ends. If its Python or its release of this package cannot call this one's,
+    its callers get errors instead.
+
+    This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
+    ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.
+    """
+    return start_or_attach(or_default(name), settings, {}, timeout_s, Wish.OWN)
+
+
+def start_or_attach(
+    name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float, wish: Wish | None = None
+) -> Ensemble:
     """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one."""
     given = with_environment(settings)
     config = config_of(**{**defaults, **given})
@@ -241,81 +255,54 @@ def start_or_attach(name: str, settings: Mapping[str, Any], defaults: Mapping[st
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
-    plan = None
-    while plan is None:
+    while True:
+        if (plan := _start(name, config, given, wish, until_s)) is None:
+            continue
         try:
-            plan = _start(name, config, given, until_s)
-        except ownership.Overtaken:
-            if time.monotonic() > until_s:
-                raise
-    _await_leader(plan, until_s)
-    return Ensemble(plan)
+            _await_leader(plan, until_s)
+        except (NoSuchObject, SessionExpired):
+            if records.find_current(plan) is None or records.find_for_clients(plan) is not None:
+                raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
+        else:
+            return Ensemble(plan)
 
 
-def _start(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Plan | None:
+def _start(name: str, config: Config, given: Mapping[str, Any], wish: Wish | None, until_s: float) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
-    If the run has an archive and has already stopped serving for good, for example because it has released the archive
-    or was fenced, stop the run and return None.
+    Return None if it has an archive, and was stopped meanwhile.
     """
-    plan, is_ours = _find_or_propose(name, config, given, until_s)
+    by_default = Wish.CALL if switch("takeover") is False else None
+    while True:
+        held = _await_end(name, until_s)
+        if (run := held.run) is not None:
+            check_agreement(run, given)
+        elif (run := _first_run(name, config, given, wish or by_default or Wish.STAND_BY, until_s)) is None:
+            continue
+        if wish in (Wish.CALL, Wish.OWN) and run.place is None:
+            what = "take_over()" if wish is Wish.OWN else "takeover=False"
+            raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
+        if held.run is not None or records.propose(run, held):  # Else another process was faster.
+            break
+    plan, is_ours = run.plan, held.run is None
     if plan.config.archive:
         watch_exit()
-    run = records.find_run(plan)
-    if run is not None and run.host is not None and run.phase is Phase.STARTING:
-        _join(plan, until_s, is_ours=is_ours)
-        return plan
+        return wishes.settle(plan, wish or by_default, until_s, is_ours=is_ours)
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
-    else:
-        try:
-            if is_ours and plan.after_link and records.find_view(plan) is None:
-                _build_from_archive(plan, until_s)
-            else:
-                build(plan, until_s)
-        except BaseException:
-            if is_ours and records.give_up(plan):  # False if another process has completed the start.
-                destroy(plan)
-            raise
-    if plan.config.archive:
-        start_liaison(plan)
-        outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
-        if is_ours:
-            with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
-                ownership.await_writer(plan, until_s, outcome)
-        if (report := ownership.find_report(plan)) is not None and report.is_ending:
-            stop(plan, until_s)
-            return None
-    return plan
-
-
-def _join(plan: Plan, until_s: float, *, is_ours: bool) -> None:
-    """Start the liaison of the guest run ``plan``, unless it is running.
-
-    If this process has registered the guest (``is_ours``), also wait until the guest is ready to take over from its
-    host. If that fails, remove the guest.
-    """
-    if not is_ours:
-        start_liaison(plan)
-        return
+        return plan
     try:
-        start_guest(plan, until_s)
+        build(plan, until_s)
     except BaseException:
-        if records.is_guest(plan) and records.give_up(plan):
+        if is_ours and records.give_up(plan):  # False if another process has completed the start.
             destroy(plan)
         raise
-
-
-def _build_from_archive(plan: Plan, until_s: float) -> None:
-    chain = ownership.chain_of(plan)
-    last = chain.read(plan.after_link)
-    if (state := build(plan, until_s, chain.state(last))) is not None:
-        ownership.tell_of_start(plan, last, state)
+    return plan
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
-    client, logged = attachment_to(plan.name, plan.ensemble, plan.run_id).client, ""
+    client, logged = attachment_to(plan.name, plan.ensemble, plan.clients_id).client, ""
     faults: dict[actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
@@ -324,7 +311,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             client.wait_until_open(patience_s)
             await_answer(client, patience_s)
         except QuorumLost as error:
-            members = actors.members_of(plan)
+            members = [] if records.is_guest(plan) else actors.members_of(plan)
             faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
             check_disks(plan, members, faults)
             if left_s <= _LEADERLESS_S:
@@ -337,70 +324,29 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             return
 
 
-def _find_or_propose(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> tuple[Plan, bool]:
-    """Return the ``Plan`` (id, secret and settings) of the named ensemble, and whether this call has registered it.
+def _first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, until_s: float) -> Run | None:
+    """Return the run to start, or None if another process has started one meanwhile.
 
-    If there is no such ensemble, register a ``Plan`` in Ray's GCS.
+    Without an archive, its state comes from the nodes' disks, or else it is empty.
     """
-    while True:
-        held = _await_end(name, until_s)
-        if held.run is not None:
-            check_agreement(held.run, given)
-            return held.run.plan, False
-        try:
-            run = _next_run(name, config, given, until_s)
-        except ownership.OwnedElsewhere as owned:
-            if records.find_record(name) != held:  # The owner may be a run that this cluster has just started.
-                continue
-            await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
-            of_guest = ownership.inherited(replace(config, archive=owned.archive), given, owned.link)
-            run = guest_run(name, of_guest, owned.link, until_s)
-        # If the proposal fails, another process was faster, and the data may have changed since.
-        if run is not None and records.propose(run, held):
-            return run.plan, True
-
-
-def _next_run(name: str, config: Config, given: Mapping[str, Any], until_s: float) -> Run | None:
-    """Return the run to start. Its state comes from the nodes' disks, else from the archive; otherwise it is empty.
-
-    Return None if nodes that may have data have joined meanwhile. The caller must then try again.
-    """
-    size, chain = Size(config.acceptors, config.replicas), Chain(config.archive, name)
-    if is_cluster_ending(config):
-        raise ConfigurationError(
-            f"This cluster is being drained, so it does not start the ensemble {name!r} from {chain}. If it is to "
-            f"stay, add a node, or call 'concoord drain --undo'."
-        )
-    lacks_nodes = missing_nodes(config, size)
-    last = chain.last() if config.archive else None
-    is_released = last is not None and last.kind is LinkKind.RELEASE
-    if last is not None and not is_released and ownership.members_answer(last):
-        raise ownership.OwnedElsewhere(chain, last)
-    run = find_data(config.storage, name, until_s, last) if config.storage and not is_released else None
-    if run is not None:
-        run = for_restart(run, given)
-        if run.has_ended and not run.plan.config.archive:
-            raise ConfigurationError(
-                f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
-                f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
-            )
-        if run.plan.config.archive != config.archive:  # The run on disk has another archive, which may be ahead of it.
-            return _next_run(name, run.plan.config, given, until_s)
-        return run if last is None else replace(run, plan=replace(run.plan, after_link=last.number))
-    if lacks_nodes:  # The nodes that are still to come may have data.
-        await_nodes(name, config, size, until_s)
-        return None
-    if last is None:
+    if config.archive:
+        return first_run(name, config, given, wish, until_s)
+    if (run := find_stopped(name, config, until_s)) is None:
         return Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
-    last = ownership.await_vacancy(chain, last, until_s)
-    if config.storage and last.kind is not LinkKind.RELEASE and find_data(config.storage, name, until_s, last):
-        return None  # Nodes with data have joined meanwhile.
-    return Run(ownership.plan_after(name, ownership.inherited(config, given, last), last))
+    run = for_restart(run, given)
+    if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
+        return first_run(name, run.plan.config, given, wish, until_s)
+    if run.has_ended:
+        raise ConfigurationError(
+            f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
+            f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
+        )
+    return run
 
 
 def _await_end(name: str, until_s: float) -> NameRecord:
     """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
-    while (held := records.find_record(name)).is_ending:
+    while (held := records.find_record(name)).is_ending or (held.run is not None and held.run.is_leaving):
         if time.monotonic() > until_s:
             rescued = None if held.plan is None else held.plan.rescued
             if rescued is not None:
@@ -426,7 +372,8 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     With an archive, ``shutdown`` returns once the archive has the whole state and has been released for another
     cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
     is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
-    lacks**.
+    lacks**. If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold a
+    lock, a permit or a job, and a warning names them.
     """
     name = or_default(name)
     if (plan := _find_plan(name)) is not None:
@@ -439,10 +386,9 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if (local := stand_in()) is not None:
         local.stop(plan.name)
     elif force:
-        detach(plan.name)
-        destroy(plan)
+        wishes.kill(plan)
     else:
-        stop(plan, time.monotonic() + timeout_s)
+        wishes.stop(plan, time.monotonic() + timeout_s)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, plan.name, plan.rescued)

@@ -32,10 +32,11 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
-from concoord_ray.cluster import actors, ownership, records
+from concoord_ray.archive.standing import Standing
+from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster.driver_exit import watch_exit
-from concoord_ray.cluster.liaison import start_liaison
+from concoord_ray.cluster.liaison import Liaison, recovery_run, wake_liaison
 from concoord_ray.cluster.members import (
     EnsembleStatus,
     MemberStatus,
@@ -43,6 +44,7 @@ from concoord_ray.cluster.members import (
     build,
     destroy,
     gather_status,
+    shut_down_error,
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_replaced, find_saved, next_generation
@@ -124,7 +126,7 @@ def backup(
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
-    plan = attachment_to(name).plan
+    plan = _current_run(attachment_to(name).plan).plan
     with step(progress, "Taking a snapshot"):
         _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
     with step(progress, "Writing the backup"):
@@ -199,13 +201,11 @@ def recover(
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
-    if config.archive:
-        watch_exit()
-        plan = ownership.for_recovery(plan, old, until_s)
+    run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
     with _naming_rescue_file(plan):
-        state = _take_over(plan, old, last.saved, until_s, progress)
+        state = _take_over(run, old, last.saved, until_s, progress)
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
     logger.warning(text, name, last.origin, state.end, undone)
     if last.archived is not None and not config.archive:
@@ -246,7 +246,13 @@ def restore(
     if at is None and source is None:
         raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
     attachment = attachment_to(or_default(ensemble))
-    plan, client = attachment.plan, attachment.client
+    run, client = _current_run(attachment.plan), attachment.client
+    plan = run.plan
+    if run.standing is Standing.CLIENT:
+        raise ConfigurationError(
+            f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
+            f"restore() in a cluster that has members."
+        )
     with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
         client.call(Lookup(to), readonly=True)
         raise ObjectExists(f"An object called {to!r} exists. Delete it, or give another name as to=.")
@@ -254,12 +260,19 @@ def restore(
     _flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
     if saved.values:  # On a follower if there is one, so that calls are not slowed.
-        living = [] if records.is_guest(plan) else _living(status(plan.name))  # A guest's own replica 0 is idle.
+        living = [] if run.is_guest else _living(status(plan.name))  # A guest's own replica 0 is idle.
         replicas = sorted(living, key=lambda replica: replica.is_leader)
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
         info = client.call(_reinstatement(saved, name, to, plan))
         return resume(Handle(plan.name, plan.ensemble, info))
+
+
+def _current_run(plan: Plan) -> Run:
+    """Return the run that has this cluster's members now. An attachment has the plan of the run in which it began."""
+    if (run := records.find_current(plan)) is None:
+        raise shut_down_error(plan.name)
+    return run
 
 
 def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
@@ -291,22 +304,29 @@ def _archive_last_calls(name: str) -> None:
         logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
 
 
-def _take_over(plan: Plan, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
-    """Stop the ``old`` ensemble, if any, and start the ensemble that ``plan`` describes from ``saved``."""
+def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
+    """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
+    plan = run.plan
     detach(plan.name)
     if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
-        destroy(msgspec.structs.replace(old, rescued=plan.rescued), plan)
+        destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
     held = records.find_record(plan.name)
     is_ours = held.plan is not None and held.plan.run_id == plan.run_id
-    if not is_ours and not records.propose(Run(plan), held):
+    if not is_ours and not records.propose(run, held):
         raise ConfigurationError(
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
-    state = build(plan, until_s, saved, progress)
     if plan.config.archive:
-        start_liaison(plan)
-    assert state is not None
-    attachment_to(plan.name, plan.ensemble, plan.run_id).client.wait_until_open(max(1.0, until_s - time.monotonic()))
+        watch_exit()
+        state = Liaison(plan, saved, progress).claim(until_s)
+    else:
+        state = build(plan, until_s, saved, progress)
+    if state is None:
+        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
+    if plan.config.archive:
+        wake_liaison(plan)
+    client = attachment_to(plan.name, plan.ensemble, plan.clients_id).client
+    client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return state
 
 

@@ -22,6 +22,7 @@ from concoord_ray.protocol.segments import Segment, decode_segments
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
+_DEFAULTS = Config()
 #: ``ChainLink.next_slot`` while the archive has no state yet, because the run has begun from its nodes' disks.
 NO_STATE = -1
 
@@ -58,10 +59,15 @@ class RunInfo(msgspec.Struct, frozen=True):
         known: dict[str, Any] = {name: self.settings[name] for name in Config.__struct_fields__ & self.settings.keys()}
         return Config(**known)
 
+    @property
+    def retention_s(self) -> float:
+        """The run's ``archive_retention_s``."""
+        return self.settings.get("archive_retention_s", _DEFAULTS.archive_retention_s)
+
 
 def numeric_settings(config: Config) -> dict[str, int | float]:
     """Return the value for ``RunInfo.settings``."""
-    defaults = msgspec.structs.asdict(Config())
+    defaults = msgspec.structs.asdict(_DEFAULTS)
     values = ((name, getattr(config, name)) for name in defaults)
     return {name: each for name, each in values if isinstance(each, (int, float)) and each != defaults[name]}
 

@@ -118,6 +118,11 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--archive", metavar="URL", help="keep the state in object storage, and continue from what is there: s3://, ..."
     )
     parser.add_argument(
+        "--take-over",
+        action="store_true",
+        help="if another cluster owns the archive, have it hand over to this one now",
+    )
+    parser.add_argument(
         "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
     )
     parser.add_argument(
@@ -142,7 +147,8 @@ def _init(options: argparse.Namespace) -> int:
     connect(options.address)
     _wait_for_nodes(options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
-    started = ensemble.init(options.name, timeout_s=left_s, **given)
+    start = ensemble.take_over if options.take_over else ensemble.init
+    started = start(options.name, timeout_s=left_s, **given)
     config = started.config
     print(
         f"Ensemble {started.name!r} runs: acceptors {config.acceptors}, replicas {config.replicas}, "
@@ -638,7 +644,8 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="move all members off a node, and return when it may go",
         description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
         "no other node can take them, it may go once none of them leads and the others can do without them. An "
-        "ensemble with an archive ends in order when its last node is drained. The exit "
+        "ensemble with an archive is handed over when its last node is drained; if no other cluster is ready for it, "
+        "the drain first waits for holders of locks, permits and jobs, up to the timeout, and names them. The exit "
         "code is 1 if it is still needed after the timeout. Ray's own tasks and actors are not touched.",
     )
     parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")

@@ -222,7 +222,7 @@ _RECONCILER_POLL_S = 10.0
 class RayDiscovery(Discovery):
     """Finds the first view in Ray's GCS, and the registries by their actor names.
 
-    The clients and gateways of a guest find the registries of its host instead.
+    Clients and gateways follow their cluster from run to run, and find the registries of its host while it has one.
 
     Blocking requests to Ray run in threads, so the role's event loop never blocks.
     """
@@ -251,15 +251,16 @@ class RayDiscovery(Discovery):
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        run = await asyncio.to_thread(records.find_run, self._plan)
+        run = await asyncio.to_thread(records.find_run if self._is_member else records.find_for_clients, self._plan)
         if run is None:
             return {}
-        host = run.host if run.is_guest and not self._is_member else None
+        self._plan = run.plan
+        host = None if self._is_member or run.place is None else run.place.host
         last, self._run_id = self._run_id, (host or run.plan).run_id
         if last not in (None, self._run_id):
             raise MembersChanged
         if host is not None:
-            return host.registries
+            return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in host.registries}
         layout = run.layout or Layout.first(self._plan.config)
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))

@@ -64,6 +64,7 @@ class Attachment:
         discovery = _OwnDiscovery(boot, worker_id) if inherited is None else None
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
+        description += cluster_label(plan) if plan.config.archive else ""
         node_id = _node_id() if inherited is None else inherited_node_id
         self.node_id = node_id
         self.client = Client(
@@ -211,16 +212,16 @@ def attachments() -> list[Attachment]:
     return [*_attachments.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
 
 
-def find_attachment(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment | None:
+def find_attachment(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment | None:
     """Return the attachment to the ensemble called ``name``, made if needed; None if there is no such ensemble.
 
-    A known attachment to this ``ensemble`` and ``run_id`` is returned without asking GCS. Otherwise the result is for
-    the ensemble that has the name now.
+    A known attachment to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
+    for the ensemble that has the name now.
     """
     if _stand_ins:
         return _stand_ins[-1].start(name, {})
     known = _attachments.get(name)
-    if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, run_id):
+    if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, clients_id):
         return known
     worker_id = ray_worker_id()
     if not worker_id:
@@ -228,7 +229,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
     with _lock:
         known = _attachments.get(name)
         is_usable = known is not None and known.is_usable()
-        if known is not None and is_usable and _is_meant(known.plan, ensemble, run_id):
+        if known is not None and is_usable and _is_meant(known.plan, ensemble, clients_id):
             return known
         plan, directory, node_id = _inherited.get(name, (None, None, ""))
         if plan is None and not _parents:
@@ -236,7 +237,7 @@ def find_attachment(name: str, ensemble: str | None = None, run_id: str | None =
             plan = None if record.is_ending else record.plan
         if plan is None:
             return None
-        if known is not None and is_usable and plan.run_id == known.plan.run_id:
+        if known is not None and is_usable and plan.clients_id == known.plan.clients_id:
             return known  # The caller's ids are out of date.
         if known is not None and is_usable:
             known.client.on_loop(known.client.tracker.gone)
@@ -251,15 +252,21 @@ def is_forked() -> bool:
     return bool(_parents)
 
 
-def _is_meant(plan: Plan, ensemble: str | None, run_id: str | None) -> bool:
-    return ensemble in (None, plan.ensemble) and run_id in (None, plan.run_id)
+def _is_meant(plan: Plan, ensemble: str | None, clients_id: str | None) -> bool:
+    return ensemble in (None, plan.ensemble) and clients_id in (None, plan.clients_id)
 
 
 def _is_current(plan: Plan, worker_id: bytes) -> bool:
-    """Return whether the plan's run is still active. Also return True if the GCS cannot be asked."""
+    """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
     if ray_worker_id() != worker_id or not threading.main_thread().is_alive():
         return True
-    return records.is_active(plan)
+    run = records.find_for_clients(plan)
+    return run is not None and run.phase is not records.Phase.ENDING
+
+
+def cluster_label(plan: Plan) -> str:
+    """Return the end of a session's description, which tells the clusters of one archive apart."""
+    return f" in cluster {plan.first_run_id[:8]}"
 
 
 def _program() -> str:
@@ -272,18 +279,18 @@ def _node_id() -> str:
     return str(ray.get_runtime_context().get_node_id())
 
 
-def attachment_to(name: str, ensemble: str | None = None, run_id: str | None = None) -> Attachment:
+def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment:
     """Return the attachment to an ensemble. Raises ConfigurationError if there is none."""
     found = _attachments.get(name)
     if (
         found is not None
         and found.plan.ensemble == ensemble
-        and run_id is None
+        and clients_id is None
         and not _stand_ins
         and found.is_usable()
     ):
         return found  # The case of every call.
-    found = find_attachment(name, ensemble, run_id)
+    found = find_attachment(name, ensemble, clients_id)
     if found is None:
         if not ray.is_initialized():
             raise ConfigurationError("Ray is not initialized here: call ray.init() or concoord.init() first.")

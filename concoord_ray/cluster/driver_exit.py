@@ -15,9 +15,10 @@ import ray
 
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachments, detach
-from concoord_ray.cluster.members import await_archive, stop
+from concoord_ray.cluster.members import await_archive
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import variable_of
+from concoord_ray.cluster.wishes import stop
 from concoord_ray.errors import ConcoordError
 from concoord_ray.ray_private.cluster import has_started_gcs
 from concoord_ray.ray_private.worker import before_shutdown, is_worker, worker_id
@@ -73,9 +74,10 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
     until_s = time.monotonic() + (_RELEASE_TIMEOUT_S if is_last else _FLUSH_TIMEOUT_S)
     if records.find_view(plan) is None:  # The members that serve this process are in another cluster.
         for each in attachments():
-            if each.plan.run_id == plan.run_id and each.is_usable():
+            if each.plan.clients_id == plan.clients_id and each.is_usable():
                 await_archive(each.client, _FLUSH_TIMEOUT_S)
     if is_last:
+        detach(plan.name)
         stop(plan, until_s)
     elif records.find_view(plan) is not None:
         detach(plan.name)

@@ -24,7 +24,7 @@ import ray
 
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
-from concoord_ray.cluster.records import NAMESPACE, Plan
+from concoord_ray.cluster.records import NAMESPACE, Plan, find_current
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.versions import required_packages
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
@@ -77,7 +77,8 @@ def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
 
 
 def _ask(plan: Plan, method: str, *arguments: Any) -> Any:
-    reconciler = reconciler_of(plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
+    run = find_current(plan)  # A client still has the plan of the run in which it began.
+    reconciler = reconciler_of(plan if run is None else run.plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
     try:
         return ray.get(getattr(reconciler, method).remote(*arguments), timeout=_RECONCILER_TIMEOUT_S)
     except ray.exceptions.RayError as error:

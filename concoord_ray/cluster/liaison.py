@@ -1,168 +1,453 @@
-"""The liaison deals with other clusters on behalf of one run that has an archive. It is an actor on the head node.
+"""Take the steps that ``archive.standing`` chooses for a cluster with an archive.
 
-If its run owns the archive, the liaison hands the secret to guests, ends the run in order when the cluster is about to
-end, and removes the run when another run has claimed the archive. If its run is a guest, the liaison watches the
-archive, and takes over when the host ends (``cluster.guest``).
+The process that calls ``init`` or ``recover`` takes the first ones, so that it gets their errors: it begins the first
+run and, if that may claim, makes it the owner. Then the **liaison** goes on, an actor on the head node that outlives
+the cluster's runs. Other processes only record a ``Wish`` for it, and wait.
 
-It is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
+The liaison is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
+import secrets
 import threading
 import time
+import uuid
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 import ray
+from msgspec.structs import replace
 
-from concoord_ray.archive.link import LinkKind
-from concoord_ray.cluster import actors, environment, ownership, records
-from concoord_ray.cluster.guest import Guest, build_replacement, guest_run
-from concoord_ray.cluster.members import await_members, destroy, is_cluster_ending, stop
+from concoord_ray.archive import standing
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import ChainLink, LinkKind, Successor
+from concoord_ray.archive.standing import (
+    AskForHandOver,
+    Begin,
+    Claim,
+    End,
+    Follow,
+    Place,
+    Reason,
+    Release,
+    Secret,
+    Source,
+    Standing,
+    Wait,
+    Wish,
+    next_step,
+)
+from concoord_ray.cluster import actors, environment, members, ownership, records
+from concoord_ray.cluster.lookout import Look, Lookout
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.records import Phase, Plan, Run
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.cluster.restart import find_replaced, next_generation
+from concoord_ray.cluster.restoring import OnProgress, Restored, unobserved
+from concoord_ray.cluster.settings import for_restart
+from concoord_ray.config import Config
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.logs import ProcessLog
+from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.saved import SavedState
+from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.metrics import EventKind, log_event
 
 logger = logging.getLogger(__name__)
 
-_ROUND_S = 0.5
-#: How often the liaison of a run that owns the archive checks for guests' requests, and reads its leader's report.
-_OWNER_INTERVAL_S = 2.0
-_TIMEOUT_S = 120.0
+#: The time between two looks: as a rule; during a hand-over; and while nothing is to be expected, or after an error.
+_ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.05, 2.0
+#: How long a cluster waits for the owner's secret, and how often it repeats a request, which another may have replaced.
+_ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
+#: How often a guest checks that its offer still has its members' addresses.
+_OFFER_INTERVAL_S = 5.0
+#: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
+_START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 120.0, 3600.0
+#: The settings that a first run does not inherit from the archive's last owner.
+_OF_CLUSTER = ("acceptors", "replicas", "registries")
 
 
-def start_liaison(plan: Plan) -> Any:
-    """Return the liaison's actor, which is started in the members' environment if there is none."""
-    return actors.find_actor(plan.liaison_name) or environment.with_members_environment(plan, _create)
+# A cluster's first run.
 
 
-def _create(plan: Plan) -> Any:
-    options = {**actors.options_of(plan.liaison_name), "memory": None, "resources": actors.on_head()}
-    boot = msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0))
-    return actors.actor_class(LiaisonActor).options(**options, max_task_retries=-1).remote(boot)
+def first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, until_s: float) -> Run | None:
+    """Return the run with which this cluster begins, or None if another process has begun one meanwhile.
+
+    Raises ConfigurationError if no run may begin by ``until_s``.
+    """
+    place, lookout = Place(records.new_run_id(), wish), Lookout(name, config)
+    while found := _await_begin(place, lookout, until_s, lambda: records.find_plan(name) is None):
+        step, look = found
+        if step.source is Source.DISKS:
+            assert look.on_disks is not None
+            run = for_restart(look.on_disks, given)
+            plan = replace(run.plan, generation=_generation(step, run.plan.generation), first_run_id=place.cluster)
+            return _placed(replace(run, plan=plan), place, step, look.last)
+        inherited = config if look.last is None else _inherited(config, given, look.last)
+        if (planned := _plan_of(step, name, inherited, place.cluster, b"", look.last, until_s)) is not None:
+            return _placed(Run(planned), place, step, look.last)
+        if time.monotonic() > until_s:
+            raise ConfigurationError(
+                f"{lookout.chain} belongs to an ensemble that runs in another cluster, which has not answered this "
+                f"cluster's request to join. Look at concoord.status({name!r}) there: its head node needs access to "
+                f"the store too."
+            )
+    return None
 
 
-def start_guest(plan: Plan, until_s: float) -> None:
-    """Start the actors of a guest, and wait until it is ready to take over. Raises ConfigurationError."""
-    liaison = start_liaison(plan)
-    await_members(plan, until_s)
-    if not actors.wait([liaison.ping.remote()], max(1.0, until_s - time.monotonic())):
+def recovery_run(plan: Plan, old: Plan | None, until_s: float) -> Run:
+    """Return the run of a recovery, once that may claim its archive. Call this before ``old`` is stopped.
+
+    Raises ConfigurationError if another cluster owns the archive.
+    """
+    place = Place(plan.first_run_id, Wish.RECOVER, deposed="" if old is None else old.run_id)
+    found = _await_begin(place, Lookout(plan.name, plan.config), until_s, lambda: True)
+    assert found is not None
+    step, look = found
+    return _placed(Run(replace(plan, generation=_generation(step, plan.generation - 1))), place, step, look.last)
+
+
+def _await_begin(
+    place: Place, lookout: Lookout, until_s: float, is_wanted: Callable[[], bool]
+) -> tuple[Begin, Look] | None:
+    """Wait until a cluster without a run may begin one. Return None if that is no longer wanted."""
+    told, ask_at_s = None, 0.0
+    while is_wanted():
+        look = Look(lookout, None, until_s)
+        step, is_late = next_step(place, look), time.monotonic() > until_s
+        if isinstance(step, Begin):
+            return step, look
+        if isinstance(step, Wait) and (is_late or (step.reason is Reason.VACANCY and place.wish is not Wish.CALL)):
+            advice = " If it is to stay, add a node, or call 'concoord drain --undo'." if look.is_drained else ""
+            raise ConfigurationError(f"{lookout.name!r} cannot start. {look.explain(step.reason, place.wish)}{advice}")
+        if isinstance(step, Wait) and step != told:
+            level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING
+            logger.log(level, "%r waits. %s", lookout.name, look.explain(step.reason, place.wish))
+            told = step
+        elif isinstance(step, AskForHandOver) and not is_late and time.monotonic() >= ask_at_s:
+            ask_at_s = _ask_for_hand_over(lookout.chain, look, Successor(place.cluster))
+        elif isinstance(step, End) or is_late:
+            if ask_at_s:
+                _withdraw_request(lookout.chain)
+            if is_wanted():  # Otherwise the owner may be a run that this cluster has just started.
+                raise ConfigurationError(_refusal(lookout, look))
+        time.sleep(_ROUND_S)
+    return None
+
+
+def _refusal(lookout: Lookout, look: Look) -> str:
+    """Return why this cluster can neither call the archive's owner nor replace it."""
+    assert look.last is not None
+    text = f"{lookout.chain} belongs to an ensemble that runs in another cluster, on {_hosts(look.last)}"
+    if look.can_call_owner:
+        return f"{text}. Call concoord.shutdown({lookout.name!r}) there first, or give another archive=."
+    return (
+        f"{text}, with {look.other_version}. So this cluster cannot call it. It can take over once that one has ended: "
+        f"call concoord.shutdown({lookout.name!r}) there, and then concoord.init({lookout.name!r}) here again. From "
+        f"release 0.2.0 on, an owner also hands over if you call concoord.take_over({lookout.name!r}) here."
+    )
+
+
+def _hosts(link: ChainLink) -> str:
+    return ", ".join(sorted({each.host for each in link.members}))
+
+
+def _inherited(config: Config, given: Mapping[str, Any], last: ChainLink) -> Config:
+    """Return ``config`` with the limits and timeouts of the run that wrote ``last``, except for those in ``given``."""
+    names = (Config.__struct_fields__ & last.owner.settings.keys()) - {*given, *_OF_CLUSTER}
+    return replace(config, **{name: getattr(last.owner.config, name) for name in names})
+
+
+# Any new run.
+
+
+def _generation(step: Begin, *known: int) -> int:
+    return 0 if step.above_generation < 0 else next_generation((step.above_generation, *known), time.time())
+
+
+def _placed(run: Run, place: Place, step: Begin, last: ChainLink | None) -> Run:
+    return replace(run, place=standing.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+
+
+def _plan_of(
+    step: Begin, name: str, config: Config, cluster: str, secret: bytes, last: ChainLink | None, until_s: float
+) -> Plan | None:
+    """Return the plan of the run that ``step`` begins, or None if the owner has not handed over its secret.
+
+    ``secret`` is that of the run that is replaced. Raises ConfigurationError if there are no nodes for the members, or
+    if the nodes' disks have an ensemble that is later than the archive's.
+    """
+    has_members, chain = step.standing is not Standing.CLIENT, Chain(config.archive, name)
+    if has_members:
+        members.await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
+    on_disks, replaced = find_replaced(config.storage, name) if config.storage and has_members and last else (0, ())
+    if on_disks > max(0, step.above_generation):
         raise ConfigurationError(
-            f"The liaison of {plan.name!r}, an actor on the head node, did not start in time. Ray's log of the actors "
-            f"(ray logs actor) says why."
+            f"The ensemble {name!r} in {config.storage} has gone on without {chain} since "
+            f"{time_text(on_disks * 10**9)}. To keep what the disks have, call concoord.recover({name!r}, storage=..., "
+            f"archive=..., force=True). To start from the archive, move {config.storage}/{name} away on every node."
         )
+    if step.secret is not Secret.KEPT:
+        secret = _join(chain, last, step.standing) if last and step.secret is Secret.ASKED else secrets.token_bytes(32)
+    if not secret:
+        return None
+    if config.archive_retention_s < step.least_retention_s:
+        text = "%r keeps its history for %g s as the archive's owner does, and not only for the %g s given here"
+        logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
+        config = replace(config, archive_retention_s=step.least_retention_s)
+    ensemble, run_id = step.ensemble or uuid.uuid4().hex, records.new_run_id()
+    history = f"{ensemble}.{run_id}" if step.ensemble else ""
+    return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, history, cluster)
+
+
+def _join(chain: Chain, link: ChainLink, part: Standing) -> bytes:
+    """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
+    from concoord_ray.archive.admission import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
+
+    applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + _ANSWER_TIMEOUT_S
+    owner, ask_at_s = link.owner, 0.0
+    while (secret := applicant.secret()) is None:
+        if time.monotonic() >= ask_at_s:
+            if ask_at_s and (time.monotonic() > until_s or not ownership.members_answer(link.members, owner.ensemble)):
+                return b""
+            applicant.ask()
+            ask_at_s = time.monotonic() + _ASK_AGAIN_S
+        if (link := chain.after(link)).kind is LinkKind.RELEASE or link.owner != owner:
+            return b""
+        time.sleep(_ROUND_S / 2)
+    more = "It takes over when that cluster ends; with init(takeover=False) or CONCOORD_TAKEOVER=0 it would only call."
+    logger.warning(
+        "this cluster joins the ensemble of %s (%s) as a %s. It runs on %s, in the cluster whose head is %s. %s",
+        *(chain, owner.ensemble, part.value, _hosts(link), applicant.head),
+        more if part is Standing.GUEST else "It never takes over.",
+    )
+    return secret
+
+
+def _ask_for_hand_over(chain: Chain, look: Look, successor: Successor) -> float:
+    """Write the request, and return when to write it again."""
+    from concoord_ray.archive.admission import ask_for_hand_over  # noqa: PLC0415
+
+    assert look.last is not None
+    ask_for_hand_over(chain.bucket, look.last.owner.run_id, successor)
+    return time.monotonic() + _ASK_AGAIN_S
+
+
+def _withdraw_request(chain: Chain) -> None:
+    from concoord_ray.archive.admission import withdraw_request  # noqa: PLC0415
+
+    withdraw_request(chain.bucket)
+
+
+# The steps of a cluster that has a run.
 
 
 class Liaison:
-    """The loop of one run's liaison."""
+    """Takes one cluster's steps. A new instance goes on after any crash, from the record in Ray's GCS."""
 
-    def __init__(self, plan: Plan) -> None:
-        from concoord_ray.archive.admission import Doorkeeper  # noqa: PLC0415  # Its ciphers would slow every start.
-
+    def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = unobserved) -> None:
+        """``saved`` is the state of a recovery."""
+        self.woken = threading.Event()
+        #: The state with which the last claim has begun.
+        self._restored: Restored | None = None
         self._plan = plan
-        self._doorkeeper = Doorkeeper(ownership.chain_of(plan).bucket, plan.run_id, plan.secret)
-        self._guest: Guest | None = None
-        self._look_at_s = 0.0
-        self._was_over = False
-        #: Whether this liaison has to call ``_start_next`` once its run is gone, because it removed that run itself.
-        self._owes_run = False
+        self._saved = saved
+        self._progress = progress
+        self._lookout = Lookout(plan.name, plan.config)
+        #: The run whose requests the lookout's doorkeeper reads, and when it reads them next.
+        self._served, self._serve_at_s = "", 0.0
+        #: This guest's last offer, with the id of the run that it was made to; and when to check it next.
+        self._offered: tuple[str, Successor] | None = None
+        self._offer_at_s = 0.0
+        #: When to repeat the request for a hand-over; 0 if none has been made.
+        self._ask_at_s = 0.0
 
     def run(self) -> None:
-        """Loop until this liaison's run is gone and, if a new run should replace it, that run has been started."""
-        told = ""
+        """Take steps until the cluster has no run any more."""
+        told, has_swept = "", False
         while True:
+            run, pause_s = None, _RESTING_S
             try:
-                if not self._round():
+                if (run := records.find_current(self._plan)) is None:
                     return
-                told = ""
+                if not has_swept:  # A crash may have left the members of an earlier run.
+                    members.sweep(run.plan.name)
+                    has_swept = True
+                pause_s, told = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S), ""
             except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
                 level = logging.INFO if str(error) == told else logging.WARNING
                 logger.log(level, "the liaison of %r tries again: %s", self._plan.name, error)
                 told = str(error)
-                time.sleep(_OWNER_INTERVAL_S)
-            time.sleep(_ROUND_S)
+                with contextlib.suppress(Exception):  # It is in the log.
+                    _note(run, None, told)
+            self.woken.wait(pause_s)
+            self.woken.clear()
 
-    def _round(self) -> bool:
-        """Run one iteration of the loop. Return False if the liaison has finished and should exit."""
-        plan, run = self._plan, records.find_run(self._plan)
-        if run is None:
-            self._finish_replacement()
-            return self._owes_run and not self._start_next()
-        if is_cluster_ending(plan.config) and not run.is_taking_over:
-            logger.info("%r ends in order, because its cluster is being drained", plan.name)
-            stop(plan, time.monotonic() + _TIMEOUT_S)
-            return False
-        if run.phase is Phase.STARTING and run.host is not None:
-            self._guest = self._guest or Guest(run.plan, run.host)
-            self._owes_run = True  # Whoever else stops this run kills this actor first.
-            self._guest.step()
-        elif time.monotonic() >= self._look_at_s:
-            self._look_at_s = time.monotonic() + _OWNER_INTERVAL_S
-            self._serve_owner(run)
-        return True
+    def claim(self, until_s: float) -> Restored | None:
+        """Take steps while this run is claiming. Return the state with which it has begun, if that was restored."""
+        while (run := records.find_run(self._plan)) is not None and run.standing is Standing.CLAIMING:
+            if run.phase is Phase.ENDING:
+                break
+            self.step(run, until_s)
+        return self._restored
 
-    def _serve_owner(self, run: Run) -> None:
-        plan, report = self._plan, ownership.find_report(self._plan)
-        # Remove the run only if it is over in two checks in a row, so that a process that is stopping it has time to
-        # finish. A guest gets here only while it is being stopped.
-        was_over, self._was_over = self._was_over, run.is_guest or (report is not None and report.is_over)
-        if was_over and self._was_over:
-            self._owes_run = run.phase is Phase.RUNNING
-            destroy(plan)
-        elif run.phase is Phase.RUNNING and self._doorkeeper.answer():
-            logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
+    def step(self, run: Run, until_s: float) -> float:
+        """Take the next step, and return how long to wait before the one after it."""
+        place = run.place
+        assert place is not None
+        if run.phase is Phase.ENDING:
+            if run.is_guest and place.wish is Wish.LEAVE:  # This actor was interrupted while it removed the run.
+                members.destroy(run.plan)
+            return _ROUND_S
+        self._serve_guests(run)
+        look = Look(self._lookout, run, until_s)
+        step = next_step(place, look)
+        if self._ask_at_s and place.wish is not Wish.OWN:
+            if run.is_guest:
+                _withdraw_request(self._lookout.chain)
+            self._ask_at_s = 0.0
+        if isinstance(step, Wait):
+            return self._wait(run, step.reason, look)
+        if isinstance(step, AskForHandOver):
+            if time.monotonic() >= self._ask_at_s:
+                successor = self._offer(run, look) if look.can_call_owner else Successor(place.cluster)
+                self._ask_at_s = _ask_for_hand_over(self._lookout.chain, look, successor)
+            return _HURRIED_S
+        if isinstance(step, Begin):
+            self._begin(run, step, look)
+        elif isinstance(step, End):
+            self._end(run, look)
+        elif records.change_place(run, standing.after(place, step)):
+            return self._perform(run, step, look, until_s)
+        return 0.0
 
-    def _finish_replacement(self) -> None:
-        """Start the run that has replaced this guest, if a restart of the liaison has interrupted that start."""
-        run = records.find_record(self._plan.name).run
-        if run is not None and run.plan.replaced_guest == self._plan.run_id:
-            self._owes_run = True
-            if run.phase is Phase.STARTING:
-                build_replacement(run.plan)
+    def _perform(self, run: Run, step: Follow | Claim | Release, look: Look, until_s: float) -> float:
+        if isinstance(step, Claim):
+            self._claim(run, step.after_link, look.last, until_s)
+        elif isinstance(step, Release):
+            ownership.end_run(run.plan, step.successor)
+            if run.standing is Standing.OWNER:
+                to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
+                log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._lookout.chain}{to}")
+            return _HURRIED_S
+        return 0.0
 
-    def _start_next(self) -> bool:
-        """Start a guest of the archive's new owner, unless the name has a run here already. Return False to retry."""
-        plan, until_s = self._plan, time.monotonic() + _TIMEOUT_S
-        held = records.find_record(plan.name)
-        if held.plan is not None:
-            if held.plan.config.archive:
-                start_liaison(held.plan)
-            return True
-        if is_cluster_ending(plan.config):
-            return True
-        last = ownership.chain_of(plan).end().link
-        if last.kind is LinkKind.RELEASE or not ownership.members_answer(last):
-            return True  # There is nobody to join. The next ``init`` starts from the archive.
+    def _wait(self, run: Run, reason: Reason, look: Look) -> float:
+        assert run.place is not None
+        if run.standing is Standing.GUEST and reason is Reason.SETTLED:
+            self._offer(run, look)
+        _note(run, reason, look.explain(reason, run.place.wish))
+        if reason is Reason.SUCCESSOR:
+            return _HURRIED_S
+        is_idle = reason is Reason.VACANCY or (run.standing is Standing.OWNER and reason is Reason.SETTLED)
+        return _RESTING_S if is_idle else _ROUND_S
+
+    def _serve_guests(self, run: Run) -> None:
+        """As the owner, answer requests for the secret, and find those for a hand-over."""
+        from concoord_ray.archive.admission import Doorkeeper  # noqa: PLC0415
+
+        plan, lookout = run.plan, self._lookout
+        if run.standing is not Standing.OWNER or time.monotonic() < self._serve_at_s:
+            return
+        if lookout.doorkeeper is None or self._served != plan.run_id:
+            lookout.doorkeeper, self._served = Doorkeeper(lookout.chain.bucket, plan.run_id, plan.secret), plan.run_id
+        self._serve_at_s = time.monotonic() + _RESTING_S
+        with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
+            if lookout.doorkeeper.answer():
+                logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
+
+    def _offer(self, run: Run, look: Look) -> Successor:
+        """Start the guest's members, and tell the owner where they are, unless it knows."""
+        from concoord_ray.archive.admission import offer  # noqa: PLC0415
+
+        assert look.last is not None
+        plan, owner, known = run.plan, look.last.owner.run_id, self._offered
+        if known and (known[0], known[1].run_id) == (owner, plan.run_id) and time.monotonic() < self._offer_at_s:
+            return known[1]
+        reports = members.await_members(plan, time.monotonic() + _START_TIMEOUT_S)
+        guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
+        if known != (owner, guest):
+            offer(self._lookout.chain.bucket, owner, guest)
+        self._offered, self._offer_at_s = (owner, guest), time.monotonic() + _OFFER_INTERVAL_S
+        return guest
+
+    def _begin(self, run: Run, step: Begin, look: Look) -> None:
+        assert run.place is not None
+        old, until_s = run.plan, time.monotonic() + _START_TIMEOUT_S
+        last = None if step.standing is Standing.CLIENT and step.secret is Secret.KEPT else look.last
+        plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
+        if plan is not None and records.succeed(run, _placed(Run(plan), run.place, step, last)):
+            members.remove_succeeded(old, plan)
+
+    def _end(self, run: Run, look: Look) -> None:
+        assert run.place is not None
+        if run.place.wish is Wish.RECOVER:
+            raise ownership.Overtaken(
+                f"{self._lookout.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
+                f"this cluster is being drained."
+            )
+        if run.place.wish is not Wish.LEAVE:
+            logger.warning("%s", _refusal(self._lookout, look))
+        if records.change_place(run, replace(run.place, wish=Wish.LEAVE)):
+            members.destroy(run.plan)
+
+    def _claim(self, run: Run, after_link: int, last: ChainLink | None, until_s: float) -> None:
+        assert run.place is not None
+        plan, chain, saved = run.plan, self._lookout.chain, self._saved
+        is_claimed = last is not None and last.owner.run_id == plan.run_id
+        previous = chain.read(after_link) if is_claimed and after_link else last
+        is_restored = previous is not None and run.place.source is Source.ARCHIVE and run.view is None
+        if previous is not None and is_restored:
+            saved = chain.state(previous)
+        claim = (lambda *_: None) if is_claimed else functools.partial(ownership.claim, plan, previous)
         try:
-            run = guest_run(plan.name, plan.config, last, until_s)
-        except ConfigurationError as error:  # Another attempt would end in the same way.
-            logger.warning("%s", error)
-            return True
-        if run is None or not records.propose(run, held):
-            return False
-        start_guest(run.plan, until_s)
-        return True
+            self._restored = members.build(plan, until_s, saved, self._progress, claim)
+        except ownership.Overtaken as error:  # The next look shows by whom.
+            logger.info("%s", error)
+            return
+        if previous is not None and is_restored and self._restored is not None:
+            ownership.tell_of_start(plan, previous, self._restored)
+
+
+def _note(run: Run | None, reason: Reason | None, hindrance: str) -> None:
+    """Record what the liaison waits for, unless the run has left its place."""
+    if run is not None and (run.waits_for, run.hindrance) != (reason, hindrance):
+        records.succeed(run, replace(run, waits_for=reason, hindrance=hindrance))
 
 
 class LiaisonActor:
     """The Ray actor around ``Liaison``."""
 
     def __init__(self, boot: bytes) -> None:
-        self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
+        plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"liaison of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()
         actors.spare(plan.liaison_name)
+        self._liaison = Liaison(plan)
         own = ray.get_runtime_context().current_actor
         threading.Thread(target=self._run, args=(own,), name="concoord-liaison", daemon=True).start()
 
     def _run(self, own: Any) -> None:
-        Liaison(self._plan).run()
+        self._liaison.run()
         ray.kill(own, no_restart=True)
 
-    def ping(self) -> None:
-        """Return as soon as the actor runs."""
+    def wake(self) -> None:
+        """Make the liaison look again now."""
+        self._liaison.woken.set()
+
+
+def wake_liaison(plan: Plan) -> None:
+    """Have the liaison look again now. It is started, in the members' environment, if there is none."""
+    (actors.find_actor(plan.liaison_name) or environment.with_members_environment(plan, _create)).wake.remote()
+
+
+def _create(plan: Plan) -> Any:
+    options = {**actors.options_of(plan.liaison_name), "memory": None, "resources": actors.on_head()}
+    boot = msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0))
+    return actors.actor_class(LiaisonActor).options(**options, max_task_retries=-1).remote(boot)

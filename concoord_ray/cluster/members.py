@@ -12,20 +12,21 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 import ray
 
+from concoord_ray.archive.standing import Reason, Standing
 from concoord_ray.client.calls import Sleeper
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, ownership, placement, records
-from concoord_ray.cluster.attachment import attachment_to, detach
+from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.placement import Layout, Observed, PendingResize
 from concoord_ray.cluster.reconciler import create_reconciler
-from concoord_ray.cluster.records import Phase, Plan
+from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.cluster.restoring import OnProgress, Restored, restored, unobserved
 from concoord_ray.config import MAX_MEMBERS, Config
 from concoord_ray.errors import (
@@ -60,8 +61,13 @@ _LEAVE_TIMEOUT_S = 10.0
 #: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
 _NOTED_SHARE = 0.1
 _RELEASE_ATTEMPT_S = 5.0
+#: How long a drain that has spent its timeout on holders then waits for the release.
+_RELEASE_AFTER_HOLDERS_S = 45.0
 #: How long the status of a guest waits for the other cluster's directory.
 _DIRECTORY_TIMEOUT_S = 3.0
+
+#: A function that claims a run's archive, given the run's first state and its members' reports.
+Claimer = Callable[[Restored | None, Iterable[MemberReport]], None]
 
 
 def missing_nodes(config: Config, size: Size) -> int:
@@ -101,7 +107,11 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
 
 
 def build(
-    plan: Plan, until_s: float, saved: SavedState | None = None, progress: OnProgress = unobserved
+    plan: Plan,
+    until_s: float,
+    saved: SavedState | None = None,
+    progress: OnProgress = unobserved,
+    claim: Claimer = lambda *_: None,
 ) -> Restored | None:
     """Start the missing actors, decide the first view, and mark the ensemble as running.
 
@@ -110,6 +120,9 @@ def build(
     With ``saved``, the new log begins at the slot where the saved state ends, and the restored state is returned.
     Without it the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
     for the first view, since they would otherwise start an empty ensemble.
+
+    ``claim`` is called at the last moment before the members can serve. So a start that fails leaves an archive as it
+    was.
 
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
     started here are then removed, unless the run is still active, so that another process can finish the start.
@@ -122,7 +135,7 @@ def build(
         if plan.generation and saved is None and run.view is None:
             _await_recovery(plan, until_s)
         else:
-            state = _build(plan, until_s, saved, progress)
+            state = _build(plan, until_s, saved, progress, claim)
         environment.reconciler_of(plan, until_s)
     except BaseException:
         if not records.is_active(plan):  # The process that stopped the run may have missed our newest actors.
@@ -134,10 +147,10 @@ def build(
     return state
 
 
-def await_members(plan: Plan, until_s: float) -> None:
-    """Start the missing actors of a guest, and wait until they answer. Raises ConfigurationError."""
+def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
+    """Start the missing actors of a guest, and return their reports once all answer. Raises ConfigurationError."""
     environment.learn_about_autoscaler(plan, until_s)
-    _first_reports(plan, until_s)
+    return list(_first_reports(plan, until_s).values())
 
 
 def _stopped(plan: Plan) -> ConfigurationError:
@@ -147,10 +160,12 @@ def _stopped(plan: Plan) -> ConfigurationError:
     )
 
 
-def _build(plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress) -> Restored | None:
+def _build(
+    plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer
+) -> Restored | None:
+    if records.find_view(plan) is not None:  # Its members serve as soon as they start.
+        claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
-    if plan.config.archive and records.find_view(plan) is not None:  # Its members serve as soon as they start.
-        ownership.claim(plan, None, ())
     reports = _first_reports(plan, until_s)
     size, members = records.find_layout(plan).size, actors.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
@@ -159,8 +174,7 @@ def _build(plan: Plan, until_s: float, saved: SavedState | None, progress: OnPro
     if view is None:
         if state is not None:
             actors.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
-        if plan.config.archive:
-            ownership.claim(plan, state, reports.values())
+        claim(state, reports.values())
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
         view = records.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
         actors.announce_view(plan, members)
@@ -177,41 +191,23 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
     while records.find_view(plan) is None:
         if not records.is_active(plan):
             return
-        if time.monotonic() > until_s and plan.after_link and plan.rescued is None:
-            raise ConfigurationError(
-                f"Another process is starting the ensemble {plan.name!r} from its archive, and has not finished. If it "
-                f"has died, call concoord.shutdown({plan.name!r}), which loses nothing then, and start again."
-            )
         if time.monotonic() > until_s:
-            state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
-            source = ", source=..." if plan.rescued is None else ""
-            raise ConfigurationError(
-                f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that "
-                f"started it has died, call concoord.recover({plan.name!r}{source}) again; or "
-                f"concoord.shutdown({plan.name!r}), if that state is not needed."
-            )
+            raise unfinished_recovery(plan)
         time.sleep(_LOOK_AGAIN_S)
 
 
-def stop(plan: Plan, until_s: float) -> None:
-    """Stop a run in order. If it has an archive, kill the members only once the archive has the whole state.
-
-    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. Before anything is stopped, this waits for
-    a leader that keeps the archive up to date. If that wait fails, the run goes on serving. Safe to repeat.
-    """
-    while plan.config.archive and not records.prevent_takeover(plan):
-        if time.monotonic() > until_s:
-            raise ArchiveUnavailable(f"{plan.name!r} is still taking its archive over, and was not stopped. Try again.")
-        time.sleep(_LOOK_AGAIN_S)
-    if plan.config.archive and records.is_running(plan) and records.find_view(plan) is not None:
-        outcome = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
-        ownership.await_writer(plan, until_s, outcome)
-    records.mark_ending(plan)  # First, or other threads of this process would attach again.
-    detach(plan.name)
-    destroy(plan, release_until_s=until_s)
+def unfinished_recovery(plan: Plan) -> ConfigurationError:
+    """Return the error for a process that has waited in vain for another one to finish a recovery."""
+    state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
+    source = ", source=..." if plan.rescued is None else ""
+    return ConfigurationError(
+        f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that "
+        f"started it has died, call concoord.recover({plan.name!r}{source}) again; or "
+        f"concoord.shutdown({plan.name!r}), if that state is not needed."
+    )
 
 
-def destroy(plan: Plan, following: Plan | None = None, *, release_until_s: float | None = None) -> None:
+def destroy(plan: Plan, following: Run | None = None) -> None:
     """Stop a run: kill its actors, and then remove its placement groups.
 
     In the opposite order, Ray would try to restart the actors for ever.
@@ -220,20 +216,16 @@ def destroy(plan: Plan, following: Plan | None = None, *, release_until_s: float
     the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
     name. Safe to repeat at any time: only this run of the ensemble is touched.
 
-    The run's archive is released, unless ``following`` is given. If the release has not succeeded by
-    ``release_until_s``, its error is raised and no member is killed. If ``release_until_s`` is None, the release is
-    tried only briefly, and a failure is only logged.
+    Unless ``following`` is given, a release of the run's archive is tried briefly.
     """
-    records.mark_ending(plan)
+    if not records.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its liaison.
+        sweep(plan.name)
+        return
+    actors.kill(plan.liaison_name)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan)
     if plan.config.archive and following is None:
-        try:
-            ownership.release(plan, release_until_s or time.monotonic() + _RELEASE_ATTEMPT_S)
-        except (ArchiveUnavailable, QuorumLost):
-            if release_until_s is not None:
-                raise
-            logger.warning("%r stops without releasing its archive, which may lack the last calls", plan.name)
+        ownership.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:
         actors.save_storage(plan)
     actors.delete_scratch(plan)
@@ -247,10 +239,19 @@ def destroy(plan: Plan, following: Plan | None = None, *, release_until_s: float
     for actor_name in actors.actor_names(plan):
         actors.kill(actor_name)
     records.erase(plan, following)
-    _sweep(plan.name)
+    sweep(plan.name)
 
 
-def _sweep(name: str) -> None:
+def remove_succeeded(old: Plan, new: Plan) -> None:
+    """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
+    actors.kill(old.reconciler_name)
+    gateways = [] if old.clients_id == new.clients_id else _announce_shutdown(old)
+    actors.delete_scratch(old)
+    actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    sweep(old.name)
+
+
+def sweep(name: str) -> None:
     """Remove the actors and placement groups of earlier runs with this name.
 
     A slow process may have created an actor or a placement group after its run was stopped.
@@ -400,7 +401,7 @@ def resize(
             )
     size = _layout_to_resize(plan).size
     records.check_is_owner(plan.name, "resize()")
-    attachment = attachment_to(plan.name, plan.ensemble, plan.run_id)
+    attachment = attachment_to(plan.name, plan.ensemble, plan.clients_id)
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
     await_answer(attachment.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
@@ -469,19 +470,23 @@ def find_node(text: str | None) -> str:
 def drain(node_id: str, timeout_s: float) -> None:
     """Move the members of all ensembles off a node, and return when the node can be removed safely.
 
-    If an ensemble with an archive has no other node to move to, wait until that ensemble has ended in order.
+    If an ensemble with an archive has no other node to move to, wait until it has released that archive. Unless another
+    cluster is ready to take over, it first waits for its holders, for at most ``timeout_s``. They are named in the log.
 
-    Raises CallTimeout after ``timeout_s``. Safe to repeat.
+    Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
-    until_s = time.monotonic() + timeout_s
+    began_s, limit_s, told = time.monotonic(), timeout_s, ""
     for gone in records.drained_nodes() - actors.alive_nodes().keys():
         records.mark_drained(gone, is_drained=False)
-    records.mark_drained(node_id, is_drained=True)
-    for plan in filter(None, map(records.find_plan, records.plan_names())):
-        while why := _why_needed(plan, node_id):
-            if time.monotonic() > until_s:
+    records.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for name in records.plan_names():
+        while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
+            if run.waits_for is Reason.HOLDERS and run.hindrance != told:
+                limit_s, told = timeout_s + _RELEASE_AFTER_HOLDERS_S, run.hindrance
+                logger.warning("%r has no successor, so the drain waits up to %g s. %s", name, timeout_s, told)
+            if time.monotonic() > began_s + limit_s:
                 raise CallTimeout(
-                    f"The ensemble {plan.name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
+                    f"The ensemble {name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
                     f"cancel it: concoord drain --undo {node_id[:8]}"
                 )
             time.sleep(2 * _LOOK_AGAIN_S)
@@ -496,13 +501,13 @@ def is_cluster_ending(config: Config) -> bool:
     return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())
 
 
-def _why_needed(plan: Plan, node_id: str) -> str:
-    run = records.find_run(plan)
-    if run is not None and plan.config.archive and (run.phase is Phase.ENDING or is_cluster_ending(plan.config)):
-        report = ownership.find_report(plan)
-        return f"it has not released its archive yet{f' ({report.error})' if report and report.error else ''}"
-    if run is None or run.phase is Phase.ENDING or run.is_guest:
-        return ""
+def _why_needed(run: Run, node_id: str) -> str:
+    plan = run.plan
+    if run.is_guest or run.phase is Phase.ENDING:
+        is_going = run.standing is Standing.GUEST and is_cluster_ending(plan.config)
+        return "its members could still take the archive over" if is_going else ""
+    if run.standing is Standing.RELEASING or is_cluster_ending(plan.config):
+        return f"it has not handed its archive over yet{f' ({run.hindrance})' if run.hindrance else ''}"
     layout = records.find_layout(plan)
     reports = actors.describe(plan, layout.members(plan.config)).reports
     why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
@@ -597,21 +602,27 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     gateways, layout = actors.gateways_of(plan), records.find_layout(plan)
     reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways])
     own = _status_of(plan, Observed(plan.config, layout, actors.find_nodes(), reports), faults, gateways)
-    return _status_of_guest(plan, own) if records.is_guest(plan) else own
+    run = records.find_run(plan)
+    if run is not None and run.is_guest:
+        return _status_of_guest(run, own)
+    is_hindered = run is not None and run.hindrance and run.waits_for is not Reason.WRITER  # That has its own note.
+    return dataclasses.replace(own, notes=(*own.notes, run.hindrance)) if run and is_hindered else own
 
 
-def _status_of_guest(plan: Plan, own: EnsembleStatus) -> EnsembleStatus:
+def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     """Return the status of the host's members, from their directory. ``own`` is the status of the guest's members."""
-    participant = attachment_to(plan.name, plan.ensemble, plan.run_id).client.tracker.participant
+    plan = run.plan
+    participant = attachment_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.participant
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
     while not (directory := participant.listed).members and time.monotonic() < until_s:
         time.sleep(_LOOK_AGAIN_S)
     status = _status_of(plan, placement.observed_in(directory), {}, [])
-    waiting = (*own.acceptors, *own.replicas, *own.registries)
+    waiting = (*own.acceptors, *own.replicas, *own.registries) if run.standing is Standing.GUEST else ()
     absent = ", ".join(f"{each.role} {each.index}" for each in waiting if not each.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
-    note = f"the members run in another cluster, which owns {ownership.chain_of(plan)}. This one takes over after it."
-    warnings, notes = (*status.warnings, *warning), (note, *status.notes)
+    part = "takes over after it" if run.standing is Standing.GUEST else "is only a client"
+    note = f"the members run in another cluster, which owns {ownership.chain_of(plan)}. This one {part}."
+    warnings, notes = (*status.warnings, *warning), (run.hindrance or note, *status.notes)
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
 
 

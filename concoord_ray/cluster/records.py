@@ -17,22 +17,27 @@ So if one process gives up a start while another finishes it, exactly one of the
 the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
 deleted: its last value says "nothing".
 
+With an archive, the name also passes from one run directly to the next while the cluster changes its standing
+(``succeed``). These runs have the same ``first_run_id``.
+
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
 
 from __future__ import annotations
 
 import enum
+import hashlib
 import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import force_setattr, replace
 
+from concoord_ray.archive.standing import Place, Reason, Standing, Wish, as_owner
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
@@ -78,13 +83,11 @@ class Plan(msgspec.Struct, frozen=True):
     #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
     #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
     history: str = ""
-    #: With an archive, the number of the link that this run's claim has to follow; 0 if the archive is empty.
-    after_link: int = 0
-    #: Whether this run is a recovery. It replaces the archive's state, so its claim may also follow links that the
-    #: owner of ``after_link`` has added since.
-    is_recovery: bool = False
-    #: The ``run_id`` of the guest that this run replaces. That guest's liaison starts this run.
-    replaced_guest: str = ""
+    #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
+    first_run_id: str = ""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "first_run_id", self.first_run_id or self.run_id)
 
     def __repr__(self) -> str:
         return f"<plan of run {self.run_id} of {self.name!r} ({self.ensemble})>"  # Without the secret.
@@ -93,7 +96,7 @@ class Plan(msgspec.Struct, frozen=True):
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
         identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
-        return cls(*identity, replaced=boot.replaced, history=boot.history)
+        return cls(*identity, replaced=boot.replaced, history=boot.history, first_run_id=boot.first_run_id)
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the arguments with which a member's process is started."""
@@ -109,11 +112,17 @@ class Plan(msgspec.Struct, frozen=True):
             self.run_id,
             self.replaced,
             self.history,
+            self.first_run_id,
         )
 
+    @property
+    def clients_id(self) -> str:
+        """An id that runs share if their clients and gateways go on from one to the next, with their sessions."""
+        return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
+
     def actor_name(self, role: Role, index: int | str) -> str:
-        """Return the name of a member's actor in Ray."""
-        return f"{self.name}:{self.ensemble}:{self.run_id}:{role}:{index}"
+        """Return the name of a member's or a gateway's actor in Ray."""
+        return f"{self.name}:{self.ensemble}:{self.clients_id if role is Role.GATEWAY else self.run_id}:{role}:{index}"
 
     @property
     def reconciler_name(self) -> str:
@@ -122,8 +131,8 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def liaison_name(self) -> str:
-        """The name of the liaison's actor in Ray. Only a run with an archive has one."""
-        return self.actor_name(Role.CLIENT, "liaison")
+        """The name of the liaison's actor in Ray. Only runs with an archive have one, which outlives each of them."""
+        return f"{self.name}:{self.first_run_id}:liaison"
 
     @property
     def group_name(self) -> str:
@@ -131,8 +140,9 @@ class Plan(msgspec.Struct, frozen=True):
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
 
     def has_actor(self, actor_name: str) -> bool:
-        """Return whether an actor name belongs to this run."""
-        return actor_name.startswith(f"{self.name}:{self.ensemble}:{self.run_id}:")
+        """Return whether an actor name belongs to this run, which may share its gateways and liaison."""
+        own = f"{self.name}:{self.ensemble}:{self.run_id}:", self.actor_name(Role.GATEWAY, "")
+        return actor_name.startswith(own) or actor_name == self.liaison_name
 
     def has_group(self, group_name: str) -> bool:
         """Return whether the name of a placement group belongs to this run."""
@@ -155,16 +165,6 @@ class LoggedEvent(msgspec.Struct, frozen=True, order=True):
     text: str
 
 
-class HostRun(msgspec.Struct, frozen=True):
-    """The run in another cluster whose members serve a guest's clients."""
-
-    run_id: str
-    #: The address and incarnation of each registry, by index.
-    registries: dict[int, tuple[Address, int]]
-    #: Whether the guest is taking over from this host.
-    is_succeeded: bool = False
-
-
 class Run(msgspec.Struct, frozen=True):
     """Everything that the GCS stores about a run."""
 
@@ -177,22 +177,29 @@ class Run(msgspec.Struct, frozen=True):
     view: View | None = None
     #: The latest events, newest first.
     events: tuple[LoggedEvent, ...] = ()
-    #: Set if the run has begun as a guest (``cluster.guest``). It is ``STARTING`` until it has taken over.
-    host: HostRun | None = None
-
-    @property
-    def is_guest(self) -> bool:
-        """Whether the members of another cluster serve this run's clients."""
-        return self.host is not None and self.view is None
-
-    @property
-    def is_taking_over(self) -> bool:
-        """Whether this run may have claimed its host's archive, and cannot release it yet."""
-        return self.phase is Phase.STARTING and self.host is not None and self.host.is_succeeded
-
     #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
     #: can only release its archive.
     has_ended: bool = False
+    #: The cluster's standing towards the archive; None without one. A run is ``STARTING`` until it owns the archive.
+    place: Place | None = None
+    #: What the liaison waits for in this ``place``, if it waits; and that, or its last error, in words.
+    waits_for: Reason | None = None
+    hindrance: str = ""
+
+    @property
+    def standing(self) -> Standing | None:
+        """The run's standing, None without an archive."""
+        return None if self.place is None else self.place.standing
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the members of another cluster serve this run's clients. A mere client counts too."""
+        return self.standing in (Standing.CLIENT, Standing.GUEST)
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a shutdown is under way, and does not only wait for the cluster's holders."""
+        return self.place is not None and self.place.wish is Wish.LEAVE and self.waits_for is not Reason.HOLDERS
 
 
 class NameRecord(NamedTuple):
@@ -258,6 +265,18 @@ def find_run(plan: Plan) -> Run | None:
     return run if run is not None and run.plan.run_id == plan.run_id else None
 
 
+def find_current(plan: Plan) -> Run | None:
+    """Return the run that ``plan`` identifies, or the one that has succeeded it. Return None after a shutdown."""
+    run = find_record(plan.name).run
+    return run if run is not None and run.plan.first_run_id == plan.first_run_id else None
+
+
+def find_for_clients(plan: Plan) -> Run | None:
+    """Return the run that the clients and gateways of ``plan`` belong to now, or None if they belong to none."""
+    run = find_current(plan)
+    return run if run is not None and run.plan.secret == plan.secret else None
+
+
 def propose(run: Run, record: NameRecord) -> bool:
     """Claim an unused ensemble name for ``run``, and return whether that succeeded.
 
@@ -279,27 +298,30 @@ def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
             return run
 
 
-def _advance(plan: Plan, after: Phase, to: Phase) -> bool:
-    """Move the run from phase ``after`` to ``to``. Return whether it is in ``to`` now, whichever process moved it."""
-    run = _update(plan, lambda run: msgspec.structs.replace(run, plan=plan, phase=to) if run.phase is after else run)
-    return run is not None and run.phase is to
-
-
 def mark_running(plan: Plan) -> bool:
     """Mark the run as completely started. Return False if it was too late: the run is being stopped, or is gone."""
-    return _advance(msgspec.structs.replace(plan, rescued=None), Phase.STARTING, Phase.RUNNING)
+
+    def running(run: Run) -> Run:
+        if run.phase is not Phase.STARTING:
+            return run
+        place = run.place and as_owner(run.place)
+        return replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING, place=place)
+
+    run = _update(plan, running)
+    return run is not None and run.phase is Phase.RUNNING
 
 
 def give_up(plan: Plan) -> bool:
     """Abandon a start by marking the run as ending. Return False if the run has started already, or is gone."""
-    return _advance(plan, Phase.STARTING, Phase.ENDING)
+    run = _update(plan, lambda run: replace(run, plan=plan, phase=Phase.ENDING) if run.phase is Phase.STARTING else run)
+    return run is not None and run.phase is Phase.ENDING
 
 
 def mark_ending(plan: Plan) -> bool:
     """Mark the run as ending, so that nobody joins it. Return False if it is gone."""
 
     def ended(run: Run) -> Run:
-        return msgspec.structs.replace(run, plan=run.plan if plan.rescued is None else plan, phase=Phase.ENDING)
+        return replace(run, plan=run.plan if plan.rescued is None else plan, phase=Phase.ENDING)
 
     return _update(plan, ended) is not None
 
@@ -331,47 +353,35 @@ def check_is_owner(name: str, what: str) -> None:
         )
 
 
-def set_host(plan: Plan, host: HostRun) -> None:
-    """Record the host of a guest, with the addresses of the registries that the guest's clients connect to."""
-    _update(plan, lambda run: msgspec.structs.replace(run, host=host))
+def succeed(old: Run, new: Run) -> bool:
+    """Replace the run ``old`` by ``new``, which may be the same run in another place. Return whether that was done.
 
-
-def set_generation(plan: Plan) -> None:
-    """Store ``plan.generation`` in the run's record. This is only for a guest, whose members have no view yet."""
-    replace = msgspec.structs.replace
-    _update(plan, lambda run: replace(run, plan=replace(run.plan, generation=plan.generation)))
-
-
-def mark_taking_over(plan: Plan, *, is_taking_over: bool) -> bool:
-    """Record whether a guest is taking over from its host, and return the resulting ``Run.is_taking_over``.
-
-    The result is always False for a guest that is being stopped.
+    It is not done if ``old`` has left its place since it was read, or is being stopped.
     """
 
-    def marked(run: Run) -> Run:
-        host = run.host and msgspec.structs.replace(run.host, is_succeeded=is_taking_over)
-        return msgspec.structs.replace(run, host=host)
+    def succeeded(run: Run) -> Run:
+        if run.place != old.place or run.phase is Phase.ENDING:
+            return run
+        if new.plan.run_id != run.plan.run_id:
+            return replace(new, events=run.events)
+        return replace(run, place=new.place, waits_for=new.waits_for, hindrance=new.hindrance)
 
-    run = _update(plan, marked)
-    return run is not None and run.is_taking_over
-
-
-def prevent_takeover(plan: Plan) -> bool:
-    """Mark a guest as ending. Return False, and change nothing, while it is taking over. Other runs are not changed."""
-
-    def ended(run: Run) -> Run:
-        return msgspec.structs.replace(run, phase=Phase.ENDING) if run.is_guest and not run.is_taking_over else run
-
-    run = _update(plan, ended)
-    return run is None or not run.is_taking_over
+    _update(old.plan, succeeded)
+    run = find_run(new.plan)
+    return run is not None and run.place == new.place and run.phase is not Phase.ENDING
 
 
-def erase(plan: Plan, following: Plan | None = None) -> None:
+def change_place(run: Run, place: Place) -> bool:
+    """Move a run to another place, on the terms of ``succeed``."""
+    return succeed(run, replace(run, place=place, waits_for=None, hindrance=""))
+
+
+def erase(plan: Plan, following: Run | None = None) -> None:
     """Remove a stopped run from the GCS. If ``following`` is given, that run takes over the name in the same step.
 
     This does nothing if the stopped run has been removed already.
     """
-    _update(plan, lambda _: None if following is None else Run(following))
+    _update(plan, lambda _: following)
 
 
 def find_view(plan: Plan) -> View | None:
@@ -388,7 +398,7 @@ def find_valid_view(plan: Plan) -> View | None:
 
 def propose_view(plan: Plan, view: View) -> View:
     """Decide the view of epoch 0, unless it is decided; return the decided one."""
-    run = _update(plan, lambda run: run if run.view is not None else msgspec.structs.replace(run, view=view))
+    run = _update(plan, lambda run: run if run.view is not None else replace(run, view=view))
     return view if run is None or run.view is None else run.view
 
 
@@ -402,7 +412,7 @@ def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
     """Replace the layout if it is still ``old``; return whether it is ``new`` now."""
 
     def change(run: Run) -> Run:
-        return msgspec.structs.replace(run, layout=new) if (run.layout or Layout.first(plan.config)) == old else run
+        return replace(run, layout=new) if (run.layout or Layout.first(plan.config)) == old else run
 
     run = _update(plan, change)
     return run is not None and run.layout == new
@@ -413,12 +423,17 @@ def drained_nodes() -> set[str]:
     return {key.removeprefix("drain:") for key in records().keys("drain:")}
 
 
-def mark_drained(node_id: str, *, is_drained: bool) -> None:
-    """Add a node to ``drained_nodes``, or remove it."""
+def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
+    """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
     if is_drained:
-        records().put(f"drain:{node_id}", b"1", overwrite=False)
+        records().put(f"drain:{node_id}", str(patience_s).encode(), overwrite=True)
     else:
         records().delete(f"drain:{node_id}")
+
+
+def drain_patience_s(node_id: str) -> float:
+    """Return how long the drain of a node may wait for holders; 0 if ``concoord drain`` has not marked it."""
+    return float(records().get(f"drain:{node_id}") or 0)
 
 
 def find_monitor_mode(head_id: str) -> MonitorMode | None:
@@ -451,9 +466,10 @@ def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
         for event in sorted({*events, *run.events}, reverse=True):
             if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
                 kept.append(event)
-        return msgspec.structs.replace(run, events=tuple(kept))
+        return replace(run, events=tuple(kept))
 
-    _update(plan, added)
+    if (run := find_current(plan)) is not None:
+        _update(run.plan, added)
 
 
 def find_events(name: str) -> tuple[LoggedEvent, ...]:

@@ -6,6 +6,7 @@ Each field of ``Config`` has a variable: ``CONCOORD_`` and its name in capitals.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -21,6 +22,8 @@ from concoord_ray.cluster.records import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
+
+logger = logging.getLogger(__name__)
 
 _DEFAULTS = Config()
 #: Settings that may change when an ensemble starts from its data: the log's execution does not depend on them.
@@ -148,7 +151,9 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
         first = getattr(run.plan.config, setting)
-        if value not in (first, size.get(setting, first)):
+        if setting == "archive_retention_s" and run.place is not None and value < first:
+            logger.warning("%r keeps its history for %g s, and not only for the %g s given here", name, first, value)
+        elif value not in (first, size.get(setting, first)):
             text = f"{setting}={size.get(setting, first)!r}, not {value!r}"
             text = "another runtime_env" if setting == "runtime_env" else text  # It may have secrets.
             differences.append(text + (f" (see {variable_of(setting)})" if variable_of(setting) in os.environ else ""))
@@ -170,14 +175,20 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
     return run
 
 
+def switch(name: str) -> bool | None:
+    """Return the value of a variable that is on or off, or None if it is not set. Raises ConfigurationError."""
+    text = os.environ.get(variable_of(name), "").strip()
+    if text.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
+        raise ConfigurationError(f"{variable_of(name)}={text!r}: give 0 or 1.")
+    return text.lower() in ("1", "true", "yes", "on") if text else None
+
+
 def check_implicit_start(name: str) -> None:
     """Raise ConfigurationError if ``CONCOORD_IMPLICIT_START`` forbids starting an ensemble on first use."""
-    variable = variable_of("implicit_start")
-    text = os.environ.get(variable, "").strip()
-    if text.lower() in ("0", "false", "no", "off"):
+    if switch("implicit_start") is False:
+        variable = variable_of("implicit_start")
         raise ConfigurationError(
-            f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={text} forbids starting one "
-            f"here. Wait for it with 'concoord status --wait-ready', or start it with 'concoord init'."
+            f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={os.environ[variable]} "
+            f"forbids starting one here. Wait for it with 'concoord status --wait-ready', or start it with 'concoord "
+            f"init'."
         )
-    if text.lower() not in ("", "1", "true", "yes", "on"):
-        raise ConfigurationError(f"{variable}={text!r}: give 0 or 1.")

@@ -48,6 +48,8 @@ class Boot(msgspec.Struct, frozen=True):
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id (``Plan.history``).
     history: str = ""
+    #: The first of the runs that have followed one another in this cluster (``Plan.first_run_id``).
+    first_run_id: str = ""
 
     def __repr__(self) -> str:
         return f"<boot of {self.role} {self.index} in {self.name!r} ({self.ensemble})>"  # Without the secret.

@@ -25,7 +25,7 @@ from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.moments import state_at
 from concoord_ray.cluster.members import _clock_notes, await_archive
-from concoord_ray.cluster.ownership import await_vacancy, best_report, members_answer
+from concoord_ray.cluster.ownership import best_report, members_answer
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
@@ -343,13 +343,13 @@ def test_members_answer_only_while_they_run_and_for_their_own_ensemble(archived:
     last = archived.last()
 
     async def in_a_loop() -> bool:
-        return members_answer(last)
+        return members_answer(last.members, last.owner.ensemble)
 
     assert asyncio.run(in_a_loop())
-    assert not members_answer(replace(last, owner=replace(last.owner, ensemble="other")))
+    assert not members_answer(last.members, "other")
     archived.ensemble.stop(Role.REPLICA, 0)
     archived.ensemble.stop(Role.REGISTRY, 0)
-    assert not members_answer(last)
+    assert not members_answer(last.members, last.owner.ensemble)
 
 
 def test_a_second_cluster_with_other_tls_settings_is_told_so(
@@ -357,5 +357,5 @@ def test_a_second_cluster_with_other_tls_settings_is_told_so(
 ) -> None:
     archived.flush()
     use(monkeypatch, certificates)
-    with pytest.raises(ConfigurationError, match=r"none of its members answers here .This process uses TLS"):
-        await_vacancy(archived.chain, archived.last(), 0.0)
+    look = Look(Lookout(archived.ensemble.name, archived.ensemble.config), None, 0.0)
+    assert "none of its members answers here (This process uses TLS" in look.explain(Reason.SILENCE, Wish.STAND_BY)

@@ -15,7 +15,7 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, recovery
-from concoord_ray.cluster import actors, environment, members, records
+from concoord_ray.cluster import actors, environment, members, records, wishes
 from concoord_ray.cluster.actors import Described, Key
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan
@@ -155,6 +155,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "group_names", lambda _: [])
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
+    monkeypatch.setattr(wishes, "detach", lambda _: None)
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda _: None)
         monkeypatch.setattr(

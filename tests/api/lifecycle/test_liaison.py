@@ -1,25 +1,31 @@
-"""A guest's liaison replaces a vanished host, also if it is interrupted. The archive is a directory."""
+"""The liaison's steps on a real archive, also if they are interrupted. ``test_standing`` searches their order."""
 
 from __future__ import annotations
 
+import math
 import secrets
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.cluster import liaison, ownership, records
+from concoord_ray.archive.standing import Place, Reason, Standing, Wish
+from concoord_ray.cluster import liaison, lookout, ownership, records
 from concoord_ray.cluster.liaison import Liaison
-from concoord_ray.cluster.records import HostRun, Phase, Plan, Run
+from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.archiver import run_info
 from tests.api.lifecycle.conftest import Cluster
 
-HOST = RunInfo("host", "id", 0, "id", PROTOCOL_VERSION, PYTHON_MINOR)
+#: An owner that counts as silent at once, and whose clock was far ahead.
+GENERATION = 4_000_000_000
+HOST = RunInfo("host", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
 
 
 class Death(BaseException):
@@ -31,41 +37,38 @@ def die() -> None:
 
 
 @pytest.fixture
-def with_liaisons(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The runs for which a liaison was started."""
-    started: list[str] = []
-    monkeypatch.setattr(liaison, "start_liaison", lambda plan: started.append(plan.run_id))
-    monkeypatch.setattr(liaison, "is_cluster_ending", lambda _: False)
-    monkeypatch.setattr(liaison, "_OWNER_INTERVAL_S", 0.0)
-    return started
+def config(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
+    monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: False)
+    return Config(archive=tmp_path.as_uri())
 
 
-@pytest.fixture
-def guest(cluster: Cluster, with_liaisons: list[str], tmp_path: Path) -> Plan:
-    """A guest whose host is silent, and counts as gone at once."""
-    plan = Plan("default", "id", secrets.token_bytes(32), Config(archive=tmp_path.as_uri()), 1)
-    host = replace(HOST, settings={"archive_takeover_s": 1e-9})
-    ownership.chain_of(plan).append(ChainLink(1, LinkKind.CLAIM, host, 0, 0, 0), None)
-    assert records.propose(Run(plan, host=HostRun(HOST.run_id, {})), records.find_record(plan.name))
+def written_by(config: Config, owner: RunInfo) -> Chain:
+    chain = Chain(config.archive, "default")
+    chain.append(ChainLink(1, LinkKind.CLAIM, owner, 0, 0, 0), None)
+    return chain
+
+
+def guest_with(config: Config, wish: Wish = Wish.STAND_BY) -> Plan:
+    plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1)
+    place = Place(plan.first_run_id, wish, Standing.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
+    assert records.propose(Run(plan, place=place), records.find_record(plan.name))
     return plan
 
 
-def work(it: Liaison) -> None:
-    assert not all(it._round() for _ in range(5)), "the liaison does not end"
+def work(plan: Plan) -> Run | None:
+    """Let a new liaison take a few steps."""
+    it = Liaison(plan)
+    for _ in range(4):
+        if (run := records.find_current(plan)) is not None:
+            it.step(run, math.inf)
+    return records.find_current(plan)
 
 
-def check_is_replaced(guest: Plan, with_liaisons: list[str]) -> None:
-    run = records.find_record(guest.name).run
-    assert run is not None
-    assert run.phase is Phase.RUNNING
-    assert with_liaisons == [run.plan.run_id] == [ownership.chain_of(guest).end().link.owner.run_id]
-
-
-@pytest.mark.parametrize("point", ["start", "seeded", "claimed"])
-def test_a_liaison_that_dies_while_it_replaces_the_host_goes_on_after_its_restart(
-    cluster: Cluster, guest: Plan, with_liaisons: list[str], monkeypatch: pytest.MonkeyPatch, point: str
+@pytest.mark.parametrize("point", ["leave", "start", "seeded", "claimed"])
+def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_its_restart(
+    cluster: Cluster, config: Config, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    claim = Chain.claim
+    chain, guest, claim = written_by(config, HOST), guest_with(config), Chain.claim
 
     def claim_and_tell(*args: Any, **kwargs: Any) -> bool:
         is_owner = claim(*args, **kwargs)
@@ -75,33 +78,62 @@ def test_a_liaison_that_dies_while_it_replaces_the_host_goes_on_after_its_restar
     monkeypatch.setattr(Chain, "claim", claim_and_tell)
     cluster.at(point, die)
     with pytest.raises(Death):
-        work(Liaison(guest))
-    work(Liaison(guest))
-    check_is_replaced(guest, with_liaisons)
+        work(guest)
+    run, last = work(guest), chain.end().link
+    assert run is not None
+    assert (run.standing, run.plan.run_id, last.number) == (Standing.OWNER, last.owner.run_id, 2)
+    assert run.plan.ensemble != HOST.ensemble
+    assert run.plan.generation > GENERATION
 
 
-def test_a_liaison_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cluster, guest: Plan) -> None:
+def test_a_liaison_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cluster, config: Config) -> None:
+    guest = guest_with(config, Wish.LEAVE)
     cluster.at("leave", die)
     with pytest.raises(Death):
-        work(Liaison(guest))
-    work(Liaison(guest))
-    assert records.find_plan(guest.name) is None
+        work(guest)
+    assert work(guest) is None
 
 
-def test_a_run_that_replaces_the_host_during_a_drain_gets_a_liaison_to_end_it(
-    cluster: Cluster, guest: Plan, with_liaisons: list[str], monkeypatch: pytest.MonkeyPatch
+def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    written_by(config, HOST)
+    monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: True)
+    run = work(guest_with(config))
+    assert run is not None
+    assert (run.standing, run.waits_for) == (Standing.CLIENT, Reason.VACANCY)
+
+
+@pytest.mark.parametrize(
+    ("other", "text"), [({"protocol": PROTOCOL_VERSION + 1}, "protocol version"), ({"python": "2.7"}, "Python 2.7")]
+)
+def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
+    config: Config, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, other: Any, text: str
 ) -> None:
-    cluster.at("seeded", lambda: monkeypatch.setattr(liaison, "is_cluster_ending", lambda _: True))
-    work(Liaison(guest))
-    check_is_replaced(guest, with_liaisons)
+    written_by(config, replace(HOST, **other))
+    monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
+    with pytest.raises(concoord.ConfigurationError, match=f"with {text}.*concoord.take_over"):
+        concoord.init(archive=config.archive)
+    assert work(guest_with(config)) is None
+    assert f"with {text}" in caplog.text
 
 
-def test_a_liaison_ends_if_the_new_owner_has_another_version(
-    guest: Plan, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
+    config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    chain, other = ownership.chain_of(guest), replace(HOST, run_id="other", protocol=PROTOCOL_VERSION + 1)
-    chain.append(ChainLink(2, LinkKind.CLAIM, other, time.time_ns(), 0, 0), chain.read(1))
-    monkeypatch.setattr(ownership, "members_answer", lambda _: True)
-    work(Liaison(guest))
-    assert records.find_plan(guest.name) is None
-    assert "with protocol version" in caplog.text
+    written_by(config, HOST)
+    arguments: Any = "default", replace(config, storage="/disks"), {}, Wish.STAND_BY, math.inf
+    monkeypatch.setattr(lookout, "find_data", lambda *_: None)
+    monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION, ("archived",)))
+    run = liaison.first_run(*arguments)
+    assert run is not None
+    assert run.plan.generation == GENERATION + 1
+    monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
+    with pytest.raises(concoord.ConfigurationError, match="has gone on without file://"):
+        liaison.first_run(*arguments)
+
+
+def test_a_mere_client_needs_an_archive_that_somebody_owns(config: Config) -> None:
+    with pytest.raises(concoord.ConfigurationError, match="takeover=False is for clusters that share an archive"):
+        concoord.init(takeover=False)
+    with pytest.raises(concoord.ConfigurationError, match=r"No cluster runs the ensemble .* takeover=False"):
+        concoord.init(archive=config.archive, takeover=False, timeout_s=0)
+    assert records.find_plan("default") is None

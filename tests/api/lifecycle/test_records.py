@@ -115,9 +115,9 @@ def test_a_view_is_not_valid_once_its_run_has_ended() -> None:
 def test_erase_puts_a_successor_in_place_once() -> None:
     old, new, other = begun(plan_of()), plan_of("f" * 32), plan_of("9" * 32)
     records.mark_ending(old)
-    records.erase(old, new)
+    records.erase(old, Run(new))
     assert records.find_plan("here") == new
-    records.erase(old, other)
+    records.erase(old, Run(other))
     assert records.find_plan("here") == new
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster import actors, records, restart
+from concoord_ray.cluster import actors, lookout, records, restart
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import DiskScan
@@ -245,7 +245,7 @@ def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: py
     judge = restart.judge
     monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
     monkeypatch.setattr(restart, "judge", lambda *given: judge(*given) if nodes else (None, ""))
-    monkeypatch.setattr(ensemble, "await_nodes", lambda *_: nodes.update(n=Node("n")))
+    monkeypatch.setattr(lookout, "await_nodes", lambda *_: nodes.update(n=Node("n")))
     assert ensemble.init("here", storage="/x").id == "e" * 32
 
 

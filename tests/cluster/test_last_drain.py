@@ -1,28 +1,14 @@
-"""When a cluster cannot be a guest, and when it has to hand its archive over."""
+"""When a cluster has to hand its archive over."""
 
 from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.cluster.guest import guest_run
 from concoord_ray.cluster.placement import Node, is_last_drain
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 
 HEAD, MEMBER, OTHER = Node("head", is_head=True), Node("member", {"for": "members"}), Node("other", {"for": "members"})
-
-
-@pytest.mark.parametrize(
-    ("protocol", "python", "text"),
-    [(PROTOCOL_VERSION + 1, PYTHON_MINOR, "protocol version"), (PROTOCOL_VERSION, "2.7", "Python 2.7")],
-)
-def test_a_cluster_of_another_version_is_told_so_and_how_to_take_over(protocol: int, python: str, text: str) -> None:
-    last = ChainLink(1, LinkKind.CLAIM, RunInfo("run", "id", 0, "id", protocol, python), 0, 0, 0)
-    with pytest.raises(ConfigurationError, match=f"another cluster, with {text}.*It can take over"):
-        guest_run("default", Config(archive="s3://bucket"), last, 0.0)
 
 
 @pytest.mark.parametrize(

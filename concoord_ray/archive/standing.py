@@ -1,0 +1,419 @@
+"""Decide what a cluster does next about its archive. This does no I/O: ``cluster.liaison`` looks, asks, and acts.
+
+A cluster's **standing** belongs to its current run, and only goes forward::
+
+    CLIENT        GUEST ──▶ CLAIMING ──▶ OWNER ──▶ RELEASING
+
+Every other change is a ``Begin``: the run is replaced by a new one. That is how a cluster starts, recovers, takes the
+place of an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
+sessions if the new run has the same ensemble id and secret.
+
+``next_step`` is one function of the ``Place`` that the cluster has recorded and of what it has ``Seen`` since. So a
+process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of date; the
+put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_standing.py`` searches all states of three
+clusters for a breach of these rules:
+
+- S1. A claim follows a release, or a link whose owner has been silent and does not answer. Only a recovery may depose
+  a living run, and only its own cluster's.
+- S2. Each claim has a higher generation than the one before.
+- S3. The ensemble keeps its id, and so its sessions, only if the next run has every call that was acknowledged.
+- S4. Members that have served are removed only when their state is in the bucket.
+- S5. A cluster that may not own the archive never claims it.
+- S6. A cluster that has been a guest keeps history at least as long as the owner before it.
+- S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
+- S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.paxos.messages import Role
+
+
+class Standing(str, enum.Enum):
+    """What a run is to its archive."""
+
+    #: It has no members. Its clients call those of another cluster.
+    CLIENT = "client"
+    #: The same, but it has members, which wait for a first view.
+    GUEST = "guest"
+    #: Its members are being given their state. Then it writes its claim, and decides their first view.
+    CLAIMING = "claiming"
+    OWNER = "owner"
+    #: It serves no more calls, and writes its final state and its release.
+    RELEASING = "releasing"
+
+
+class Wish(str, enum.Enum):
+    """What a cluster's user has asked for."""
+
+    #: ``init(takeover=False)``
+    CALL = "call"
+    #: ``init()``: own the archive whenever no other cluster does.
+    STAND_BY = "stand by"
+    #: ``take_over()``. It becomes ``STAND_BY`` once it is fulfilled.
+    OWN = "own"
+    #: ``recover()``. It too becomes ``STAND_BY``.
+    RECOVER = "recover"
+    #: ``shutdown()``
+    LEAVE = "leave"
+
+
+class Source(str, enum.Enum):
+    """Where the state of a claiming run comes from."""
+
+    NOTHING = "nothing"
+    DISKS = "disks"
+    ARCHIVE = "archive"
+    #: The process that has called ``recover`` has it.
+    RECOVERY = "recovery"
+
+
+class Secret(enum.Enum):
+    """Where the secret of a new run comes from."""
+
+    #: From the run that it replaces, so the cluster's clients go on. For ``Source.DISKS``, from the disks.
+    KEPT = enum.auto()
+    #: From the archive's owner (``archive.admission``).
+    ASKED = enum.auto()
+    NEW = enum.auto()
+
+
+class Reason(str, enum.Enum):
+    """Why a cluster does nothing now."""
+
+    #: All is as it should be: this cluster serves, or calls the one that does.
+    SETTLED = "settled"
+    #: The last owner's members do not answer, and it is not yet known to be silent.
+    SILENCE = "silence"
+    #: The archive was released to another cluster, which has not claimed it yet.
+    SUCCESSOR = "successor"
+    #: No cluster owns the archive, and this one may not.
+    VACANCY = "vacancy"
+    #: This run's leader has to bring the archive up to date first.
+    WRITER = "writer"
+    #: Somebody still holds a lock, a permit or a job.
+    HOLDERS = "holders"
+
+
+class Writing(enum.Enum):
+    """How a run's own leader stands with the archive."""
+
+    WORKING = enum.auto()
+    #: There is no leader, or it cannot write, or it is busy with a release.
+    HINDERED = enum.auto()
+    #: The run was released or fenced, and all its state is in the bucket.
+    OVER = enum.auto()
+
+
+class Host(msgspec.Struct, frozen=True):
+    """The run in another cluster whose members serve this cluster's clients."""
+
+    run_id: str
+    registries: tuple[Contact, ...]
+
+    @classmethod
+    def of(cls, run_id: str, members: tuple[Contact, ...]) -> Host:
+        """Return the host that has these members."""
+        return cls(run_id, tuple(sorted(each for each in members if each.member.role is Role.REGISTRY)))
+
+
+class Place(msgspec.Struct, frozen=True):
+    """What a cluster has recorded about itself."""
+
+    #: The id of its first run, by which other clusters know it.
+    cluster: str
+    wish: Wish
+    #: Its current run. Both are None before the first.
+    standing: Standing | None = None
+    run: RunInfo | None = None
+    host: Host | None = None
+    #: Where the state of a claiming run comes from, and the number of the link that its claim follows. That number is 0
+    #: if the archive was empty.
+    source: Source = Source.ARCHIVE
+    after_link: int = 0
+    #: In a recovery, the id of this cluster's run that is replaced.
+    deposed: str = ""
+    #: The cluster to which it releases the archive.
+    successor: Successor | None = None
+
+
+class Seen(Protocol):
+    """What a cluster can find out. Most of it takes a request, so ``next_step`` reads only what it needs."""
+
+    @property
+    def last(self) -> ChainLink | None:
+        """The last link, None if the archive is empty."""
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether this cluster has watched ``last`` for its owner's ``archive_takeover_s``, and seen no newer link."""
+
+    @property
+    def owner_answers(self) -> bool:
+        """Whether any member that ``last`` names listens."""
+
+    @property
+    def can_call_owner(self) -> bool:
+        """Whether the owner of ``last`` has the same versions of the protocol and of Python as this cluster."""
+
+    @property
+    def has_disks(self) -> bool:
+        """Whether this cluster's disks can restart the run of ``last``, with at least the slots of the archive."""
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether this cluster is about to end."""
+
+    @property
+    def writing(self) -> Writing:
+        """The report of this cluster's own leader."""
+
+    @property
+    def asked_by(self) -> Successor | None:
+        """The cluster that has asked this run to hand over."""
+
+    @property
+    def ready_guest(self) -> Successor | None:
+        """A guest of this run whose members answer."""
+
+    @property
+    def delays_drain(self) -> bool:
+        """Whether anything is held, and the drain's timeout has not passed."""
+
+    @property
+    def holds_here(self) -> bool:
+        """Whether a process of this cluster holds anything."""
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """Do nothing, and look again."""
+
+    reason: Reason
+
+
+class Begin(msgspec.Struct, frozen=True):
+    """Replace the cluster's run, if it has one, by a new run, and remove the old one's members."""
+
+    standing: Standing
+    #: The new run's ensemble id; empty for a new id.
+    ensemble: str
+    secret: Secret
+    #: Its generation is above this one. With -1 it is 0.
+    above_generation: int = -1
+    #: Its ``archive_retention_s`` is at least this.
+    least_retention_s: float = 0.0
+    source: Source = Source.ARCHIVE
+
+
+class Follow(msgspec.Struct, frozen=True):
+    """Point the cluster's clients at the members of ``host``."""
+
+    host: Host
+
+
+class AskForHandOver(msgspec.Struct, frozen=True):
+    """Ask the owner to release the archive to this cluster."""
+
+
+class Claim(msgspec.Struct, frozen=True):
+    """Give the members their state, write the claim after this link unless it is written, and begin to serve."""
+
+    after_link: int
+
+
+class Release(msgspec.Struct, frozen=True):
+    """Have the members stop serving, and write the release."""
+
+    successor: Successor | None
+
+
+class End(msgspec.Struct, frozen=True):
+    """Remove the cluster's run, and tell its clients. Before the first run, and in a recovery, this is a refusal."""
+
+
+Step = Wait | Begin | Follow | AskForHandOver | Claim | Release | End
+
+
+def next_step(place: Place, seen: Seen) -> Step:
+    """Return what the cluster does next."""
+    if place.standing is Standing.OWNER:
+        return _as_owner(place, seen)
+    if place.standing is Standing.RELEASING:
+        return _while_releasing(place, seen)
+    if place.standing is Standing.CLAIMING:
+        return _while_claiming(place, seen)
+    if place.wish is Wish.RECOVER:
+        return _before_recovery(place, seen)
+    if place.wish is Wish.LEAVE and not (place.host is not None and seen.holds_here):
+        return End()
+    if place.standing is Standing.GUEST and not _may_own(place, seen):
+        return _as_client(place)
+    last = seen.last
+    if last is None or last.kind is LinkKind.RELEASE or (seen.is_silent and not seen.owner_answers):
+        return _without_owner(place, seen)
+    return _beside_owner(place, seen, last)
+
+
+def after(place: Place, step: Follow | Claim | Release) -> Place:
+    """Return the place that a run records before it takes a step."""
+    if isinstance(step, Follow):
+        return replace(place, host=step.host)
+    if isinstance(step, Claim):
+        return replace(place, standing=Standing.CLAIMING, host=None, after_link=step.after_link)
+    return replace(place, standing=Standing.RELEASING, successor=step.successor)
+
+
+def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Place:
+    """Return the place of ``run``, which the cluster begins by this step."""
+    if step.standing is Standing.CLAIMING:
+        after_link = 0 if last is None else last.number
+        return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
+    host = Host.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.host
+    return Place(place.cluster, place.wish, step.standing, run, host)
+
+
+def as_owner(place: Place) -> Place:
+    """Return the place of a claiming run that has begun to serve."""
+    wish = Wish.STAND_BY if place.wish in (Wish.OWN, Wish.RECOVER) else place.wish
+    return Place(place.cluster, wish, Standing.OWNER, place.run)
+
+
+def _may_own(place: Place, seen: Seen) -> bool:
+    return place.wish not in (Wish.CALL, Wish.LEAVE) and not seen.is_drained
+
+
+def _as_client(place: Place) -> Begin:
+    assert place.run is not None
+    return Begin(Standing.CLIENT, place.run.ensemble, Secret.KEPT)
+
+
+def _shares_clients(place: Place, other: RunInfo) -> bool:
+    return place.run is not None and (place.run.ensemble, place.run.secret_id) == (other.ensemble, other.secret_id)
+
+
+def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
+    """Return whether the members of a guest, which have their settings already, may serve after ``owner``."""
+    keeps_history = run.retention_s >= owner.retention_s
+    return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_history
+
+
+def _is_reserved(place: Place, seen: Seen, release: ChainLink) -> bool:
+    """Return whether a released archive is still to be left to another cluster."""
+    return release.successor is not None and release.successor.cluster != place.cluster and not seen.is_silent
+
+
+def _await_successor(place: Place, release: ChainLink) -> Follow | Wait:
+    """Have the clients connect to the successor's members already, so that they are served as soon as one leads."""
+    successor = release.successor
+    if successor is not None and successor.run_id and _shares_clients(place, release.owner):
+        return _following(place, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
+    return Wait(Reason.SUCCESSOR)
+
+
+def _following(place: Place, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
+    """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
+    host = Host.of(run_id, members)
+    is_known = place.host is not None and place.host.run_id == run_id and host.registries in ((), place.host.registries)
+    return None if is_known else Follow(host)
+
+
+def _is_own(place: Place, link: ChainLink | None) -> bool:
+    return link is not None and place.run is not None and link.owner.run_id == place.run.run_id
+
+
+def _as_owner(place: Place, seen: Seen) -> Step:
+    if seen.writing is Writing.OVER:
+        return _as_client(place)
+    if seen.writing is Writing.HINDERED:  # A release would stop the calls, and could not be written.
+        return Wait(Reason.WRITER)
+    if seen.asked_by is not None:
+        return Release(seen.asked_by)
+    if _may_own(place, seen):
+        return Wait(Reason.SETTLED)
+    if seen.ready_guest is None and place.wish is not Wish.LEAVE and seen.delays_drain:
+        return Wait(Reason.HOLDERS)
+    return Release(seen.ready_guest)
+
+
+def _while_releasing(place: Place, seen: Seen) -> Step:
+    last = seen.last
+    if last is not None and _is_own(place, last) and last.kind is LinkKind.RELEASE:
+        return _await_successor(place, last) if _is_reserved(place, seen, last) else _as_client(place)
+    is_succeeded = last is not None and not _is_own(place, last) and _shares_clients(place, last.owner)
+    if last is not None and is_succeeded and (step := _following(place, last.owner.run_id, last.members)):
+        return step
+    return _as_client(place) if seen.writing is Writing.OVER else Release(place.successor)
+
+
+def _while_claiming(place: Place, seen: Seen) -> Step:
+    last = seen.last
+    if _is_own(place, last):
+        return Claim(place.after_link)
+    number = 0 if last is None else last.number
+    is_vacant = number == place.after_link or (last is not None and last.owner.run_id == place.deposed)
+    if is_vacant and _may_own(place, seen):
+        return Claim(number)
+    return End() if place.wish is Wish.RECOVER else _as_client(place)
+
+
+def _before_recovery(place: Place, seen: Seen) -> Step:
+    last = seen.last
+    if last is not None and last.kind is LinkKind.RELEASE:
+        if _is_reserved(place, seen, last):
+            return Wait(Reason.SUCCESSOR)
+    elif last is not None and last.owner.run_id != place.deposed:
+        if seen.owner_answers:
+            return End()
+        if not seen.is_silent:
+            return Wait(Reason.SILENCE)
+    return Begin(Standing.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
+
+
+def _without_owner(place: Place, seen: Seen) -> Step:
+    """Decide for a cluster that finds the archive empty or released, or its owner gone."""
+    last, run = seen.last, place.run
+    is_released = last is not None and last.kind is LinkKind.RELEASE
+    if last is not None and is_released and _is_reserved(place, seen, last):
+        return _await_successor(place, last)
+    if not _may_own(place, seen):
+        return End() if place.wish is Wish.LEAVE else Wait(Reason.VACANCY)
+    if run is None and not is_released and seen.has_disks:
+        return Begin(Standing.CLAIMING, "", Secret.KEPT, last.owner.generation if last else 0, source=Source.DISKS)
+    if last is None:  # An archive that is deleted under a guest is written again by its owner.
+        return Wait(Reason.SILENCE) if run else Begin(Standing.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
+    owner = last.owner
+    if is_released and run is not None and place.standing is Standing.GUEST and _may_follow(run, owner):
+        return Claim(last.number)
+    ensemble = owner.ensemble if is_released else ""  # Without a release, the last calls may be missing.
+    secret = Secret.KEPT if run is not None and run.ensemble == ensemble else Secret.NEW
+    retention_s = 0.0 if run is None else owner.retention_s
+    return Begin(Standing.CLAIMING, ensemble, secret, owner.generation, retention_s)
+
+
+def _beside_owner(place: Place, seen: Seen, last: ChainLink) -> Step:
+    """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
+    owner, run = last.owner, place.run
+    standing = Standing.GUEST if _may_own(place, seen) else Standing.CLIENT
+    asks = standing is Standing.GUEST and place.wish is Wish.OWN
+    if run is None or not _shares_clients(place, owner):
+        if place.wish is Wish.LEAVE:
+            return End()
+        if not seen.owner_answers:
+            return Wait(Reason.SILENCE)
+        if not seen.can_call_owner:
+            return AskForHandOver() if asks else End()
+        return Begin(standing, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
+    if step := _following(place, owner.run_id, last.members):
+        return step
+    if place.wish is Wish.LEAVE:
+        return Wait(Reason.HOLDERS)
+    if standing is Standing.GUEST and not (place.standing is standing and _may_follow(run, owner)):
+        return Begin(standing, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
+    return AskForHandOver() if asks else Wait(Reason.SETTLED)

@@ -1,0 +1,224 @@
+"""Find out what ``archive.standing`` needs to know, from the bucket, the network, the disks and Ray."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.link import ChainLink, Successor
+from concoord_ray.archive.standing import Reason, Seen, Wish, Writing
+from concoord_ray.cluster import ownership, records
+from concoord_ray.cluster.attachment import attachment_to, cluster_label
+from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
+from concoord_ray.cluster.records import Plan, Run
+from concoord_ray.cluster.restart import find_data
+from concoord_ray.config import Config
+from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
+from concoord_ray.net.probe import check_tls
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.commands import ListUses
+from concoord_ray.protocol.reports import decode_uses
+from concoord_ray.ray_private.cluster import draining_nodes
+from concoord_ray.roles.directory import ArchiveReport
+
+if TYPE_CHECKING:
+    from concoord_ray.archive.admission import Doorkeeper
+
+#: How many objects, and holders of each, are looked at; and how many holders a message names.
+_LISTED, _NAMED = 10_000, 10
+
+
+def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | None = None) -> Run | None:
+    """Return the run that the nodes' disks can restart, if any. Otherwise wait until there are nodes for a new one."""
+    size = Size(config.acceptors, config.replicas)
+    while True:
+        lacks_nodes = missing_nodes(config, size)
+        run = find_data(config.storage, name, until_s, last) if config.storage else None
+        if run is not None or not lacks_nodes:
+            return run
+        await_nodes(name, config, size, until_s)  # The nodes that are still to come may have data.
+
+
+def find_ready_guest(plan: Plan) -> Successor | None:
+    """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
+    from concoord_ray.archive.admission import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
+
+    offers = find_offers(ownership.chain_of(plan).bucket, plan.run_id)
+    with ThreadPoolExecutor() as threads:
+        answering = threads.map(lambda each: ownership.members_answer(each.members, plan.ensemble), offers)
+        return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)
+
+
+class Lookout:
+    """Remembers, from one look to the next, the last link and since when things have been as they are."""
+
+    def __init__(self, name: str, config: Config) -> None:
+        self.name = name
+        self.config = config
+        self.chain = Chain(config.archive, name)
+        #: The reader of the requests to this cluster's run, while that owns the archive.
+        self.doorkeeper: Doorkeeper | None = None
+        self.drained_since_s: float | None = None
+        self._last: ChainLink | None = None
+        self._last_since_s = 0.0
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the link that ``read_last`` has returned no longer shows that its owner is alive."""
+        return self._last is not None and self._last.is_stale(time.monotonic() - self._last_since_s)
+
+    def read_last(self) -> ChainLink | None:
+        """Return the last link. Raises ArchiveUnavailable or StorageCorrupt.
+
+        A failure starts the watch for silence again, because the owner may not have reached the bucket either. A silent
+        chain is listed, since it may have been deleted and begun anew.
+        """
+        known, is_silent, self._last = self._last, self.is_silent, None
+        self._last = last = self.chain.last() if known is None or is_silent else self.chain.after(known)
+        if known is None or last is None or (last.number, last.owner) != (known.number, known.owner):
+            self._last_since_s = time.monotonic()
+        return last
+
+
+class Look(Seen):
+    """One look around, which implements ``Seen``. Each fact is found out when it is first read."""
+
+    def __init__(self, lookout: Lookout, run: Run | None, until_s: float) -> None:
+        self._lookout = lookout
+        self._run = run
+        self._until_s = until_s
+
+    @property
+    def _plan(self) -> Plan:
+        assert self._run is not None
+        return self._run.plan
+
+    @cached_property
+    @override
+    def last(self) -> ChainLink | None:
+        return self._lookout.read_last()
+
+    @cached_property
+    @override
+    def is_silent(self) -> bool:
+        return self.last is not None and self._lookout.is_silent
+
+    @cached_property
+    @override
+    def owner_answers(self) -> bool:
+        return self.last is not None and ownership.members_answer(self.last.members, self.last.owner.ensemble)
+
+    @property
+    def other_version(self) -> str:
+        """How the versions of the last owner differ from this process's; empty if they do not."""
+        assert self.last is not None
+        owner = self.last.owner
+        if owner.protocol != PROTOCOL_VERSION:
+            return f"protocol version {owner.protocol} of concoord_ray, and this one has {PROTOCOL_VERSION}"
+        return "" if owner.python == PYTHON_MINOR else f"Python {owner.python}, and this one has {PYTHON_MINOR}"
+
+    @property
+    @override
+    def can_call_owner(self) -> bool:
+        return not self.other_version
+
+    @cached_property
+    def on_disks(self) -> Run | None:
+        """The run of the last link, if the nodes' disks can restart it."""
+        return find_stopped(self._lookout.name, self._lookout.config, self._until_s, self.last)
+
+    @property
+    @override
+    def has_disks(self) -> bool:
+        return self.on_disks is not None
+
+    @cached_property
+    @override
+    def is_drained(self) -> bool:
+        lookout, is_drained = self._lookout, is_cluster_ending(self._lookout.config)
+        lookout.drained_since_s = (lookout.drained_since_s or time.monotonic()) if is_drained else None
+        return is_drained
+
+    @cached_property
+    def report(self) -> ArchiveReport | None:
+        """What this cluster's leader says about the archive."""
+        return ownership.find_report(self._plan)
+
+    @property
+    @override
+    def writing(self) -> Writing:
+        if self.report is not None and self.report.is_over:
+            return Writing.OVER
+        is_working = self.report is not None and self.report.is_working and not self.report.is_ending
+        return Writing.WORKING if is_working else Writing.HINDERED
+
+    @property
+    @override
+    def asked_by(self) -> Successor | None:
+        return None if self._lookout.doorkeeper is None else self._lookout.doorkeeper.asked_by
+
+    @cached_property
+    @override
+    def ready_guest(self) -> Successor | None:
+        return find_ready_guest(self._plan)
+
+    @cached_property
+    def _holders(self) -> list[tuple[str, str]]:
+        """The name of each held object, with the description of a process that holds it."""
+        client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
+        uses = decode_uses(client.call(ListUses(_LISTED), readonly=True))
+        return [(use.name or f"a {use.class_name}", each.process) for use in uses.used for each in use.holders]
+
+    @property
+    @override
+    def delays_drain(self) -> bool:
+        """A drain by Ray itself has no timeout that could be waited for."""
+        patience_s = min(map(records.drain_patience_s, draining_nodes() | records.drained_nodes()), default=0.0)
+        return time.monotonic() - (self._lookout.drained_since_s or 0.0) < patience_s and bool(self._holders)
+
+    @property
+    @override
+    def holds_here(self) -> bool:
+        """If the ensemble does not answer, nobody's lease is being renewed either."""
+        try:
+            return any(process.endswith(cluster_label(self._plan)) for _, process in self._holders)
+        except ConcoordError:
+            return False
+
+    def explain(self, reason: Reason, wish: Wish) -> str:
+        """Return what the cluster waits for, as a sentence or two."""
+        chain = self._lookout.chain
+        if reason is Reason.HOLDERS:
+            label = cluster_label(self._plan) if wish is Wish.LEAVE else ""
+            held = sorted({f"{name} by {process}" for name, process in self._holders if process.endswith(label)})
+            return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
+        if reason is Reason.WRITER:
+            return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
+        if reason is Reason.VACANCY:
+            why = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if wish is Wish.CALL else "it is drained"
+            return f"No cluster runs the ensemble of {chain}, and this one may not, because {why}."
+        if reason is Reason.SUCCESSOR:
+            return f"{chain} is being handed over to another cluster."
+        return self._about_silence() if reason is Reason.SILENCE else ""
+
+    def _about_silence(self) -> str:
+        if self.last is None:
+            return f"{self._lookout.chain} has been deleted, and its owner has not written it again."
+        try:  # A mismatch is only a hint, because another program may have the port of a member that has died.
+            with ThreadPoolExecutor() as threads:
+                list(threads.map(check_tls, (Address(host, port) for _, host, port in self.last.members)))
+            mismatch = ""
+        except ConfigurationError as error:
+            mismatch = f" ({str(error).rstrip('.')})"
+        return (
+            f"{self._lookout.chain} was not released. Its owner last gave a sign of life at "
+            f"{time_text(self.last.wall_ns)}, and none of its members answers here{mismatch}. It is replaced after "
+            f"{self.last.owner.config.archive_takeover_s:.0f} s of silence. If it still runs, let this cluster reach "
+            f"it, or stop it."
+        )

@@ -1,0 +1,189 @@
+"""Record what a user wants of a cluster with an archive, and wait until its liaison has brought that about."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from concoord_ray.archive.standing import Reason, Source, Standing, Wish
+from concoord_ray.cluster import actors, liaison, members, ownership, records
+from concoord_ray.cluster.attachment import detach
+from concoord_ray.cluster.lookout import find_ready_guest
+from concoord_ray.cluster.records import Phase, Plan, Run
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.05
+_NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
+
+
+def _change_wish(plan: Plan, change: Callable[[Run, Wish], Wish]) -> Wish | None:
+    """Change the cluster's wish, and return the earlier one. Return None if the cluster's run is ending or gone."""
+    while (run := records.find_current(plan)) is not None and run.place is not None and run.phase is not Phase.ENDING:
+        wish = change(run, run.place.wish)
+        if wish is run.place.wish or records.change_place(run, replace(run.place, wish=wish)):
+            return run.place.wish
+    return None
+
+
+def _has_liaison(plan: Plan) -> bool:
+    return actors.find_actor(plan.liaison_name) is not None
+
+
+def settle(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> Plan | None:
+    """Wait until the cluster serves the ensemble or calls the one that does, and return the plan of its run then.
+
+    ``wish`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
+    ``is_ours`` says whether this process has begun the run. Returns None if the cluster's run is stopped meanwhile.
+    """
+
+    def raised(run: Run, old: Wish) -> Wish:
+        if old is Wish.LEAVE and not run.is_leaving:
+            return wish or Wish.STAND_BY
+        if wish is Wish.OWN and old in (Wish.CALL, Wish.STAND_BY) and run.standing is not Standing.OWNER:
+            return wish
+        return Wish.STAND_BY if (old, wish) == (Wish.CALL, Wish.STAND_BY) else old
+
+    before = _change_wish(plan, raised)
+    try:
+        if is_ours:
+            _start_own(plan, until_s)
+        return _await_settled(plan, until_s, must_own=wish is Wish.OWN, is_ours=is_ours)
+    finally:
+        back = Wish.CALL if before is Wish.CALL else Wish.STAND_BY
+        if wish is Wish.OWN:  # Unless it is fulfilled, it must not take effect at some later time.
+            _change_wish(plan, lambda run, old: (back if run.is_guest else Wish.STAND_BY) if old is wish else old)
+
+
+def _start_own(plan: Plan, until_s: float) -> None:
+    """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
+    try:
+        liaison.Liaison(plan).claim(until_s)
+        if (run := records.find_run(plan)) is not None and run.standing is Standing.GUEST:
+            liaison.wake_liaison(plan)
+            members.await_members(plan, until_s)
+    except BaseException as error:
+        if isinstance(error, ConfigurationError) and records.find_run(plan) is None and records.find_current(plan):
+            return  # The liaison has replaced the run already.
+        if (records.is_guest(plan) or not _has_liaison(plan)) and records.give_up(plan):
+            members.destroy(plan)
+        raise
+
+
+def _await_settled(plan: Plan, until_s: float, *, must_own: bool, is_ours: bool) -> Plan | None:
+    is_woken = False
+    while (run := records.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
+        assert run.place is not None
+        if run.standing is Standing.CLAIMING and not _has_liaison(plan):
+            if run.view is not None or run.place.source is Source.NOTHING:  # Any process can finish such a start.
+                liaison.Liaison(run.plan).step(run, until_s)
+        elif not is_woken:
+            liaison.wake_liaison(run.plan)
+            is_woken = True
+        elif run.standing is Standing.OWNER:
+            if _serves(run.plan, until_s, must_write=is_ours):
+                return run.plan
+        elif run.waits_for is Reason.SETTLED and not must_own:
+            return run.plan
+        if time.monotonic() > until_s:
+            raise _unsettled(run, must_own=must_own)
+        time.sleep(_LOOK_AGAIN_S)
+    return None
+
+
+def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
+    """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first link."""
+    if must_write:
+        outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
+        with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
+            ownership.await_writer(plan, until_s, outcome)
+    return (report := ownership.find_report(plan)) is None or not report.is_ending
+
+
+def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
+    assert run.place is not None
+    name = run.plan.name
+    if run.standing is Standing.CLAIMING and not _has_liaison(run.plan):
+        if run.place.source is Source.RECOVERY:
+            return members.unfinished_recovery(run.plan)
+        return ConfigurationError(
+            f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
+            f"died, call concoord.shutdown({name!r}), which loses nothing then, and start again."
+        )
+    if run.standing in (Standing.CLAIMING, Standing.RELEASING):
+        why = f"It is still {run.standing.value} {ownership.chain_of(run.plan)}, and goes on with that."
+    elif must_own:
+        why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
+    else:
+        why = "" if run.hindrance else "Its liaison, an actor on the head node, has not started: see 'ray logs actor'."
+    return ConfigurationError(
+        f"{name!r} is not ready in this cluster. {why} {run.hindrance}".replace("  ", " ").strip()
+    )
+
+
+def stop(plan: Plan, until_s: float) -> None:
+    """Stop a cluster's run in order. If it has an archive, its members go only once that has the whole state.
+
+    If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold anything.
+
+    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then goes on serving, unless its
+    release has begun. Safe to repeat.
+    """
+    run = records.find_current(plan)
+    is_starting = run is not None and run.standing is Standing.CLAIMING and not _has_liaison(plan)
+    if run is None or run.place is None or run.phase is Phase.ENDING or is_starting:
+        kill(plan)
+        return
+    if run.standing is Standing.OWNER:
+        ownership.await_writer(run.plan, until_s, _NOT_STOPPED)
+        if find_ready_guest(run.plan) is None:
+            detach(plan.name)  # The next cluster need not wait for this process's lease.
+    before = _change_wish(plan, lambda *_: Wish.LEAVE) or Wish.STAND_BY
+    try:
+        liaison.wake_liaison(run.plan)
+        run = _await_stop(plan, until_s)
+    except BaseException:
+        _change_wish(plan, lambda run, old: before if run.standing is Standing.OWNER else old)
+        raise
+    if run is None:
+        detach(plan.name)
+        members.sweep(plan.name)
+    elif run.waits_for is Reason.HOLDERS:
+        logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.hindrance)
+
+
+def _await_stop(plan: Plan, until_s: float) -> Run | None:
+    """Wait until the cluster's run is gone. Return the run if it stays, as it does for its holders."""
+    while (run := records.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
+        if time.monotonic() > until_s:
+            raise _not_stopped(run)
+        time.sleep(_LOOK_AGAIN_S)
+    return run
+
+
+def _not_stopped(run: Run) -> Exception:
+    plan = run.plan
+    if run.standing is Standing.OWNER:
+        return ownership.trouble(plan, ownership.find_report(plan), _NOT_STOPPED)
+    again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
+    if run.standing is Standing.RELEASING and not ((report := ownership.find_report(plan)) and report.is_over):
+        outcome = f"It serves no calls any more, and goes on trying. {again}, and what the archive lacks is lost."
+        return ownership.trouble(plan, report, outcome)
+    return ArchiveUnavailable(
+        f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.hindrance}".strip()
+    )
+
+
+def kill(plan: Plan) -> None:
+    """Stop a cluster's run now, whatever its archive lacks."""
+    run = records.find_current(plan)
+    while run is not None and not records.mark_ending(run.plan):  # First, or other threads would attach again.
+        run = records.find_current(plan)
+    if run is not None:
+        detach(plan.name)
+    members.destroy(plan if run is None else run.plan)
