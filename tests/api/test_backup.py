@@ -32,6 +32,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     client = SimpleNamespace(call=lambda *_, **__: [])
     attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
     monkeypatch.setattr(recovery, "attachment_to", lambda _: attachment)
+    monkeypatch.setattr(recovery, "_current_run", lambda _: attachment)
     monkeypatch.setattr(records, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
     return caught

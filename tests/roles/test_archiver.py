@@ -24,6 +24,8 @@ from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.standing import Reason, Wish
+from concoord_ray.cluster.lookout import Look, Lookout
 from concoord_ray.cluster.members import _clock_notes, await_archive
 from concoord_ray.cluster.ownership import best_report, members_answer
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
