@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import itertools
+import logging
 import multiprocessing
 import os
 import subprocess
@@ -20,6 +22,8 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.archive.standing import Reason, Standing
+from concoord_ray.cluster import actors, members, records
 from tests.integration.waiting import until
 
 T = TypeVar("T")
@@ -201,3 +205,48 @@ def is_guest() -> bool:
 
 def resize() -> None:
     concoord.init().resize(replicas=3)
+
+
+def hold(name: str) -> None:
+    kept[name] = named(concoord.Lock, name)
+    kept[name].__enter__()
+
+
+def let_go(name: str) -> None:
+    """End the block of ``hold``. That raises GrantLost if the lock was lost at any time."""
+    kept.pop(name).__exit__(None, None, None)
+
+
+def is_held(name: str) -> bool:
+    return bool(named(concoord.Lock, name).locked())
+
+
+def drain(timeout_s: float) -> str:
+    """Drain the cluster's only node, and return what that has logged."""
+    handler = logging.StreamHandler(text := io.StringIO())
+    members.logger.addHandler(handler)
+    members.drain(members.find_node(None), timeout_s)
+    members.logger.removeHandler(handler)
+    return text.getvalue()
+
+
+def undo_drain() -> None:
+    records.mark_drained(members.find_node(None), is_drained=False)
+
+
+def join_as_client() -> None:
+    concoord.init(takeover=False)
+
+
+def has_run() -> bool:
+    return records.find_plan("default") is not None
+
+
+def has_members() -> bool:
+    run = records.find_record("default").run
+    return run is not None and bool(actors.running_members(run.plan))
+
+
+def is_ready_guest() -> bool:
+    run = records.find_record("default").run
+    return run is not None and (run.standing, run.waits_for) == (Standing.GUEST, Reason.SETTLED)

@@ -42,20 +42,15 @@ def await_progress(side: Side) -> None:
     until(lambda: side(sides.count) > before + 50, sides.PATIENCE_S)
 
 
-def check_counts(total: int, staying: dict[str, Outcome], leaving: dict[str, Outcome]) -> None:
-    """Check that no caller that stays has had an error, and that each acknowledged increment has counted once."""
-    assert [each.error for each in staying.values()] == [""] * len(staying)
-    counts = [count for each in (*staying.values(), *leaving.values()) for count in each.counts]
-    unknown = sum(each.error.startswith("OutcomeUnknown") for each in leaving.values())
-    assert len(set(counts)) == len(counts)
-    assert max(counts) <= total <= len(counts) + unknown
-    print({way: round(each.longest_pause_s, 2) for way, each in staying.items()}, total, unknown)  # noqa: T201
+def check_counts(total: int, outcomes: dict[str, Outcome]) -> None:
+    """Check that no caller has had an error, and that each increment has counted once."""
+    assert {way: each.error for way, each in outcomes.items() if each.error} == {}
+    assert sorted(count for each in outcomes.values() for count in each.counts) == list(range(1, total + 1))
+    print({way: round(each.longest_pause_s, 2) for way, each in outcomes.items()}, total)  # noqa: T201
 
 
 @pytest.mark.parametrize("takeover_s", [600])
-def test_the_second_cluster_takes_over_and_a_rollback_goes_unnoticed(
-    clusters: tuple[Side, Side], tmp_path: Path
-) -> None:
+def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, Side], tmp_path: Path) -> None:
     blue, green = clusters
     green(sides.hold_and_wait)
     for operation, arguments in ((concoord.backup, [tmp_path / "backup"]), (sides.resize, [])):
@@ -65,23 +60,44 @@ def test_the_second_cluster_takes_over_and_a_rollback_goes_unnoticed(
     green(sides.start_load, str(tmp_path / "green"))
     await_progress(green)
 
-    blue(concoord.shutdown)
+    # An update. The drained cluster calls the new owner, and keeps what it holds.
+    blue(sides.hold, "of blue")
+    blue(sides.drain, 600)
+    await_progress(green)
+    assert green(sides.is_owner)
+    assert blue(sides.is_guest)
+    assert blue(sides.has_members) is False
+    assert green(sides.is_held, "of blue")
+
+    # The drain is undone, and the first cluster asks for the archive back. The second becomes its guest.
+    blue(sides.undo_drain)
+    blue(concoord.take_over)
+    await_progress(blue)
+    assert blue(sides.is_owner)
+    until(lambda: green(sides.is_ready_guest), sides.PATIENCE_S)
+
+    # A rollback. The cluster that is shut down stays a client until its holder has finished.
     of_blue = blue(sides.end_load)
-    await_progress(green)
-    until(lambda: green(sides.is_owner))
-
-    blue(sides.start_load, str(tmp_path / "blue again"))
-    until(lambda: blue(sides.is_guest))
-    leader = until(lambda: green(concoord.status).leader)
     blue(concoord.shutdown)
-    of_blue |= {f"{way} again": outcome for way, outcome in blue(sides.end_load).items()}
     await_progress(green)
-    assert leader is not None
-    until(lambda: leader.incarnation in [each.incarnation for each in green(concoord.status).replicas])
+    assert green(sides.is_owner)
+    assert green(sides.is_held, "of blue")
+    blue(sides.let_go, "of blue")
+    until(lambda: not blue(sides.has_run), sides.PATIENCE_S)
 
-    of_green = green(sides.end_load)
-    check_counts(green(sides.count), of_green, of_blue)
+    of_both = green(sides.end_load) | {f"{way} of blue": outcome for way, outcome in of_blue.items()}
+    check_counts(green(sides.count), of_both)
     green(sides.check_holds_and_waits)
+
+    # A mere client has no members. With no successor, a drain waits for its holder and names it.
+    blue(sides.join_as_client)
+    assert blue(sides.has_members) is False
+    blue(sides.hold, "of the client")
+    assert "Still held: of the client by" in green(sides.drain, 3)
+    assert Chain((tmp_path / "archive").as_uri(), "default").end().link.kind is LinkKind.RELEASE
+    green(sides.undo_drain)
+    until(lambda: green(sides.is_owner), sides.PATIENCE_S)
+    blue(sides.let_go, "of the client")
 
 
 @contextlib.contextmanager

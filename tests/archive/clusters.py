@@ -1,0 +1,344 @@
+"""A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.standing``.
+
+A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
+length. An action may be cut short at each of its writes, which stands for crashes and for lost answers. The members of a
+run are reduced to what they do to the chain: write a link, write the release, be fenced, or die.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from concoord_ray.archive import standing
+from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.standing import (
+    AskForHandOver,
+    Begin,
+    Claim,
+    End,
+    Follow,
+    Place,
+    Release,
+    Secret,
+    Source,
+    Standing,
+    Step,
+    Wait,
+    Wish,
+    Writing,
+)
+from concoord_ray.paxos.messages import Member, Role
+
+SERVING = (Standing.OWNER, Standing.RELEASING)
+REGISTRY = (Contact(Member(Role.REGISTRY, 0, 1), "host", 1),)
+
+
+class Run(RunInfo, frozen=True):
+    """A ``RunInfo`` that can be hashed."""
+
+    settings: tuple[()] = ()  # type: ignore[assignment]
+    keeps_s: float = 0.0
+
+    @property
+    def retention_s(self) -> float:
+        return self.keeps_s
+
+
+class Cluster(NamedTuple):
+    #: None before ``init``, after a shutdown and after a loss.
+    place: Place | None
+    retention_s: float
+    #: The step that it has chosen and not yet taken, with the link that it has seen.
+    chosen: tuple[Step, ChainLink | None] | None = None
+    #: Whether no other cluster reaches its members.
+    is_cut_off: bool = False
+    is_drained: bool = False
+    #: Whether its members have acknowledged calls that are not in the bucket, and whether they have ended.
+    is_ahead: bool = False
+    is_over: bool = False
+    was_guest: bool = False
+    #: The history that its disks have, as a copy of another cluster's volumes.
+    disks: Run | None = None
+    n_runs: int = 0
+
+
+class World(NamedTuple):
+    clusters: tuple[Cluster, ...]
+    last: ChainLink | None = None
+    #: Whether ``archive_takeover_s`` has passed since ``last`` was written.
+    is_silent: bool = False
+    request: tuple[str, Successor] | None = None
+    #: How many more faults and commands of an operator may happen.
+    budget: int = 0
+    #: The ensemble ids that have lost acknowledged calls.
+    lossy: frozenset[str] = frozenset()
+    #: Whether anything has happened after which sessions may end.
+    has_failed: bool = False
+
+    def having(self, index: int, **fields: object) -> World:
+        changed = self.clusters[index]._replace(**fields)  # type: ignore[arg-type]
+        return self._replace(clusters=(*self.clusters[:index], changed, *self.clusters[index + 1 :]))
+
+    def written(self, kind: LinkKind, run: RunInfo, successor: Successor | None = None) -> World:
+        number = 1 if self.last is None else self.last.number + 1
+        link = ChainLink(number, kind, run, 0, 0, 0, members=REGISTRY, successor=successor)
+        return self._replace(last=link, is_silent=False)
+
+
+class Breach(AssertionError):
+    """A rule of ``archive.standing`` does not hold."""
+
+
+def check(holds: object, rule: str) -> None:
+    if not holds:
+        raise Breach(rule)
+
+
+def run_id(cluster: Cluster) -> str:
+    return cluster.place.run.run_id if cluster.place and cluster.place.run else ""
+
+
+def offer_of(place: Place) -> Successor:
+    return Successor(place.cluster, place.run.run_id, REGISTRY) if place.run else Successor(place.cluster)
+
+
+class Look:
+    """Implements ``Seen`` for one cluster of a world."""
+
+    can_call_owner = True
+    delays_drain = holds_here = False  # They only delay a step, as a pause does.
+
+    def __init__(self, world: World, own: Cluster) -> None:
+        self.last, self.is_silent, self.is_drained = world.last, world.is_silent, own.is_drained
+        self._world, self._own = world, own
+
+    @property
+    def owner_answers(self) -> bool:
+        owner = self.last and self.last.owner.run_id
+        return any(run_id(each) == owner and not each.is_cut_off for each in self._world.clusters)
+
+    @property
+    def has_disks(self) -> bool:
+        return bool(self._own.disks and self.last and self._own.disks.history == self.last.owner.history)
+
+    @property
+    def writing(self) -> Writing:
+        return Writing.OVER if self._own.is_over else Writing.WORKING
+
+    @property
+    def asked_by(self) -> Successor | None:
+        request = self._world.request
+        return request[1] if request and request[0] == run_id(self._own) else None
+
+    @property
+    def ready_guest(self) -> Successor | None:
+        places = (each.place for each in self._world.clusters if each.place and not each.is_cut_off)
+        return next((offer_of(place) for place in places if place.standing is Standing.GUEST), None)
+
+
+def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> World:
+    own = world.clusters[index]
+    place = own.place
+    assert place is not None
+    check(place.standing not in SERVING or own.is_over, "S4: members are removed before their state is safe")
+    name, old = f"{place.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else place.run
+    secret = {Secret.NEW: name, Secret.KEPT: old and old.secret_id, Secret.ASKED: last and last.owner.secret_id}
+    ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
+    history = old.history if old and step.source is Source.DISKS else name
+    keeps_s = max(place.run.retention_s if place.run else own.retention_s, step.least_retention_s)
+    run = Run(name, ensemble, step.above_generation + 1, history, 0, "", (), secret[step.secret] or "", keeps_s)
+    if place.run and own.was_guest and not world.has_failed:
+        check((run.ensemble, run.secret_id) == (place.run.ensemble, place.run.secret_id), "S7: sessions end")
+    if step.standing is Standing.CLAIMING and last and step.source is not Source.RECOVERY:
+        check(last.kind is LinkKind.RELEASE or last != world.last or world.is_silent, "S1: an owner is deposed")
+    was_guest = own.was_guest or step.secret is Secret.ASKED
+    fields = {"is_ahead": False, "is_over": False, "was_guest": was_guest, "n_runs": own.n_runs + 1}
+    world = world._replace(has_failed=world.has_failed or bool(last and step.secret is Secret.NEW and not was_guest))
+    return world.having(index, place=standing.begun(place, step, run, last), **fields)
+
+
+def claim(world: World, index: int, after_link: int) -> World | None:
+    """Write the claim by put-if-absent. Return None if the chain has gone on."""
+    own, last = world.clusters[index], world.last
+    place = own.place
+    assert place is not None
+    assert place.run is not None
+    if (0 if last is None else last.number) != after_link:
+        return None
+    check(place.wish is not Wish.CALL, "S5: a mere client claims")
+    if last is not None:
+        is_own = last.owner.run_id == place.deposed
+        check(last.kind is LinkKind.RELEASE or world.is_silent or is_own, "S1: an owner is deposed")
+        check(place.run.generation > last.owner.generation, "S2: the generation does not rise")
+        is_kept = not own.was_guest or place.wish is Wish.RECOVER or place.run.retention_s >= last.owner.retention_s
+        check(is_kept, "S6: a guest shortens the history")
+        lacks = last.owner.ensemble in world.lossy or any(
+            each.is_ahead and run_id(each) == last.owner.run_id for each in world.clusters
+        )
+        is_same = place.run.ensemble == last.owner.ensemble and place.source is not Source.DISKS
+        check(not (is_same and lacks), "S3: sessions go on without all calls")
+    return world.written(LinkKind.CLAIM, place.run)
+
+
+def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterator[World]:
+    """Yield the world after each write of a step. The process may crash after any of them."""
+    place = world.clusters[index].place
+    assert place is not None
+    if isinstance(step, Begin):
+        if step.source is Source.RECOVERY:  # ``recover`` kills its cluster's own run.
+            world = world.having(index, place=replace(place, standing=None, run=None))
+        yield begin(world, index, step, seen)
+    elif isinstance(step, End):
+        check(place.standing not in SERVING, "S4: members are removed before their state is safe")
+        yield world.having(index, place=None)
+    elif isinstance(step, AskForHandOver) and seen is not None:
+        yield world._replace(request=(seen.owner.run_id, offer_of(place)))
+    elif isinstance(step, (Follow, Claim, Release)):
+        place = standing.after(place, step)
+        yield (world := world.having(index, place=place))
+        if isinstance(step, Claim):
+            is_claimed = seen is not None and seen.owner == place.run
+            if claimed := world if is_claimed else claim(world, index, step.after_link):
+                yield claimed
+                yield claimed.having(index, place=standing.as_owner(place), is_ahead=True)
+
+
+def look(world: World, index: int) -> Step | None:
+    own = world.clusters[index]
+    step = None if own.place is None else standing.next_step(own.place, Look(world, own))
+    return None if isinstance(step, Wait) else step
+
+
+def members_step(world: World, index: int) -> World | None:
+    """Return the world after the next write of a cluster's leader, unless that is only a sign of life."""
+    own = world.clusters[index]
+    if own.place is None or own.place.run is None or own.place.standing not in SERVING or own.is_over:
+        return None
+    if world.last is None or world.last.owner != own.place.run:  # It is fenced, and saves its state aside.
+        return world.having(index, is_over=True, is_ahead=False)
+    if own.place.standing is Standing.RELEASING:
+        released = world.written(LinkKind.RELEASE, own.place.run, own.place.successor)
+        return released.having(index, is_over=True, is_ahead=False)
+    return world.written(LinkKind.LOG, own.place.run) if world.is_silent else None
+
+
+def time_passes(world: World) -> World | None:
+    """Let the last link become silent, if its run has ended or is gone."""
+    last = world.last
+    if last is None or world.is_silent:
+        return None
+    is_alive = any(run_id(each) == last.owner.run_id and not each.is_over for each in world.clusters)
+    return None if is_alive else world._replace(is_silent=True)
+
+
+def disturbances(world: World, index: int) -> Iterator[World]:
+    """Yield the world after each fault, and each command of an operator, that can happen to one cluster."""
+    own = world.clusters[index]
+    place = own.place
+    if place is None:
+        return
+    failed = world._replace(has_failed=True)
+    lossy = world.lossy | {place.run.ensemble} if place.run and own.is_ahead else world.lossy
+    yield failed._replace(lossy=lossy).having(index, place=None, chosen=None, is_ahead=False, is_over=False)
+    if world.last is not None and world.last.owner == place.run and not own.is_over:
+        yield failed._replace(is_silent=True).having(index, is_cut_off=True)  # From the bucket and the others.
+        yield failed.having(index, is_cut_off=True)  # It goes on writing.
+        if world.clusters[-1].place and not world.clusters[-1].n_runs:
+            yield failed.having(len(world.clusters) - 1, disks=place.run, chosen=None)
+    if place.standing is None or place.wish is Wish.RECOVER:
+        return
+    if not own.is_drained:
+        yield world.having(index, is_drained=True)
+    yield world.having(index, place=replace(place, wish=Wish.LEAVE), chosen=None)
+    if place.standing is Standing.GUEST and place.wish is Wish.STAND_BY:
+        yield world.having(index, place=replace(place, wish=Wish.OWN), chosen=None)
+    if place.standing is Standing.OWNER:
+        recovering = Place(place.cluster, Wish.RECOVER, deposed=run_id(own))
+        yield failed._replace(lossy=lossy).having(index, place=recovering, chosen=None, is_ahead=False, is_over=False)
+
+
+def successors(world: World) -> Iterator[World]:
+    for index, own in enumerate(world.clusters):
+        if own.chosen is not None:
+            yield from act(world.having(index, chosen=None), index, *own.chosen)
+        elif isinstance(step := look(world, index), (Follow, End)):  # These write nothing that others read.
+            yield from act(world, index, step, world.last)
+        elif step is not None:
+            yield world.having(index, chosen=(step, world.last))
+        if written := members_step(world, index):
+            yield written
+        if world.budget:
+            yield from disturbances(world._replace(budget=world.budget - 1), index)
+    successor = world.last and world.last.successor
+    is_slow = any(successor and each.place and each.place.cluster == successor.cluster for each in world.clusters)
+    if world.budget >= is_slow and (later := time_passes(world)):  # A successor that takes so long counts as a fault.
+        yield later._replace(budget=world.budget - is_slow)
+
+
+def check_settles(world: World, settled: set[World]) -> None:
+    """Check Rule S8: heal the network, and let everybody take turns without faults. Time passes last."""
+    world = world._replace(budget=0, clusters=tuple(each._replace(is_cut_off=False) for each in world.clusters))
+    way = []
+    while world not in settled:
+        check(len(way) < 100, "S8: the clusters never settle")
+        way.append(before := world)
+        for index in range(len(world.clusters)):
+            world = members_step(world, index) or world
+            chosen, world = world.clusters[index].chosen, world.having(index, chosen=None)
+            if chosen or (step := look(world, index)):
+                *_, world = world, *act(world, index, *(chosen or (step, world.last)))  # type: ignore[arg-type]
+        if world == before and (world := time_passes(world) or world) == before:
+            check_is_settled(world)
+            break
+    settled.update(way)
+
+
+def check_is_settled(world: World) -> None:
+    places = [(each.place, each.is_drained) for each in world.clusters if each.place is not None]
+    owners = [place for place, _ in places if place.standing is Standing.OWNER]
+    may_own = any(place.wish is not Wish.CALL and not is_drained for place, is_drained in places)
+    check(len(owners) == may_own, f"S8: the archive has {len(owners)} owners")
+    check(all(place.wish in (Wish.CALL, Wish.STAND_BY) for place, is_drained in places if not is_drained), "S8: a wish")
+    for place, _ in places if owners else ():
+        owner = owners[0].run
+        assert owner is not None
+        follows = place.host and place.host.run_id == owner.run_id and place.run
+        check(place is owners[0] or (follows and follows.secret_id == owner.secret_id), "S8: a cluster calls nobody")
+
+
+def search(wishes: tuple[Wish, ...], budget: int) -> int:
+    """Visit every state of clusters that start at once with these wishes. Return their number, or raise Breach."""
+    clusters = (Cluster(Place("abc"[index], wish), retention_s=3.0 - index) for index, wish in enumerate(wishes))
+    first = World(tuple(clusters), budget=budget)
+    parents: dict[World, World | None] = {first: None}
+    waiting, settled = deque([first]), set[World]()
+    while waiting:
+        world = waiting.popleft()
+        try:
+            check_settles(world, settled)
+            for following in successors(world):
+                if following not in parents:
+                    parents[following] = world
+                    waiting.append(following)
+        except Breach as breach:
+            way: list[World] = [world]
+            while (parent := parents[way[-1]]) is not None:
+                way.append(parent)
+            raise Breach("\n".join([f"{breach}, after these states:", *map(summary, reversed(way))])) from None
+    return len(parents)
+
+
+def summary(world: World) -> str:
+    last = world.last and f"{world.last.number} {world.last.kind.value} {world.last.owner.run_id}"
+    parts = (
+        f"{run_id(each)} {each.place.standing and each.place.standing.value} ({each.place.wish.value})"
+        f"{' drained' * each.is_drained}{' cut off' * each.is_cut_off} {each.chosen[0] if each.chosen else ''}"
+        if each.place
+        else "-"
+        for each in world.clusters
+    )
+    return f"link {last}{' silent' * world.is_silent} | {' | '.join(parts)}"

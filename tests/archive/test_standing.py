@@ -1,0 +1,81 @@
+"""Every state that clusters can reach around one archive keeps the rules S1 to S8, and the search can fail."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from concoord_ray.archive import standing
+from concoord_ray.archive.link import Successor
+from concoord_ray.archive.standing import End, Host, Place, Reason, Release, Standing, Wait, Wish, Writing, next_step
+from tests.archive.clusters import Breach, search
+
+STAND_BY, CALL = Wish.STAND_BY, Wish.CALL
+
+
+@pytest.mark.parametrize(
+    ("wishes", "faults"),
+    [
+        ((STAND_BY, STAND_BY), 1),
+        pytest.param((STAND_BY, STAND_BY), 2, marks=pytest.mark.slow),
+        pytest.param((STAND_BY, STAND_BY, CALL), 1, marks=pytest.mark.slow),
+        pytest.param((STAND_BY, STAND_BY, STAND_BY), 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+    ],
+)
+def test_no_order_of_steps_breaks_a_rule(wishes: tuple[Wish, ...], faults: int) -> None:
+    assert search(wishes, faults) > 1000
+
+
+@pytest.mark.parametrize(
+    ("function", "right", "wrong", "rule"),
+    [
+        ("next_step", "(seen.is_silent and not seen.owner_answers)", "not seen.owner_answers", "S1"),
+        ("_while_claiming", "number == place.after_link", "True", "S1"),
+        ("_without_owner", "Secret.KEPT, last.owner.generation if last else 0", "Secret.KEPT, -1", "S2"),
+        ("_without_owner", 'owner.ensemble if is_released else ""', "owner.ensemble", "S3"),
+        ("_while_releasing", "if seen.writing is Writing.OVER", "if True", "S4"),
+        ("_may_own", "(Wish.CALL, Wish.LEAVE)", "(Wish.LEAVE,)", "S5"),
+        ("_beside_owner", "owner.generation, owner.retention_s)", "owner.generation)", "S[68]"),
+        ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
+        ("_is_reserved", " and not seen.is_silent", "", "S8"),
+        ("as_owner", "(Wish.OWN, Wish.RECOVER)", "(Wish.RECOVER,)", "S8"),
+    ],
+)
+def test_the_search_finds_a_planted_fault(
+    monkeypatch: pytest.MonkeyPatch, function: str, right: str, wrong: str, rule: str
+) -> None:
+    source = textwrap.dedent(inspect.getsource(getattr(standing, function)))
+    assert right in source
+    planted: dict[str, Any] = {}
+    exec(source.replace(right, wrong), vars(standing), planted)  # noqa: S102
+    monkeypatch.setattr(standing, function, planted[function])
+    with pytest.raises(Breach, match=f"^{rule}"):
+        search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)
+
+
+GUEST = Successor("green", "guest")
+
+
+@pytest.mark.parametrize(
+    ("wish", "facts", "step"),
+    [
+        (STAND_BY, {}, Wait(Reason.HOLDERS)),
+        (STAND_BY, {"ready_guest": GUEST}, Release(GUEST)),
+        (STAND_BY, {"delays_drain": False}, Release(None)),
+        (STAND_BY, {"ready_guest": GUEST, "writing": Writing.HINDERED}, Wait(Reason.WRITER)),
+        (Wish.LEAVE, {}, Release(None)),
+    ],
+)
+def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: dict[str, Any], step: Any) -> None:
+    usual = {"is_drained": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
+    seen: Any = SimpleNamespace(**usual | {"delays_drain": True} | facts)
+    assert next_step(Place("blue", wish, Standing.OWNER), seen) == step
+
+
+def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
+    seen: Any = SimpleNamespace(holds_here=False)
+    assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, host=Host("green", ())), seen) == End()
