@@ -1,8 +1,8 @@
 """A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.standing``.
 
 A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
-length. An action may be cut short at each of its writes, which stands for crashes and for lost answers. The members of a
-run are reduced to what they do to the chain: write a link, write the release, be fenced, or die.
+length. An action may be cut short at each of its writes, which stands for crashes and for lost answers. The members of
+a run are reduced to what they do to the chain: write a link, write the release, be fenced, or die.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ def test_the_search_finds_a_planted_fault(
     source = textwrap.dedent(inspect.getsource(getattr(standing, function)))
     assert right in source
     planted: dict[str, Any] = {}
-    exec(source.replace(right, wrong), vars(standing), planted)  # noqa: S102
+    exec(source.replace(right, wrong), vars(standing), planted)
     monkeypatch.setattr(standing, function, planted[function])
     with pytest.raises(Breach, match=f"^{rule}"):
         search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)

@@ -32,10 +32,12 @@ def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faul
     shutil.copy(example, tmp_path)
     concoord_faults.wait_ready()
     with ThreadPoolExecutor(1) as pool, Drivers(ray.get_runtime_context().gcs_address) as drivers:
-        running, kills = pool.submit(drivers.process(example.name, cwd=tmp_path).finish, 200), 0
+        driver = drivers.process(example.name, cwd=tmp_path)
+        running, kills = pool.submit(driver.finish, 200), 0
         while wait([running], timeout=3 if kills else 0.2).not_done:
             if concoord.ps().n_objects:
                 concoord_faults.kill_leader()
                 kills += 1
-        assert re.search(EXPECTED[example.stem], " ".join(running.result()))
+        running.result()
+        assert re.search(EXPECTED[example.stem], "".join(driver.printed), re.DOTALL)
     assert kills

@@ -36,6 +36,8 @@ class Driver:
 
     def __init__(self, *arguments: str, cwd: Path = ROOT, **environment: str) -> None:
         self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 (close closes it)
+        #: All lines so far, Ray's too. A line of Ray's may end with one of the program's, if both print at once.
+        self.printed: list[str] = []
         self._lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._process = subprocess.Popen(
             [sys.executable, "-u", *arguments],
@@ -110,6 +112,7 @@ class Driver:
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
+            self.printed.append(line)
             if not line.startswith(_OF_RAY):
                 self._lines.put(line.rstrip("\n"))
         self._lines.put(None)
