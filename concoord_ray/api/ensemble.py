@@ -285,7 +285,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], wish: Wish | Non
         if held.run is not None or records.propose(run, held):  # Else another process was faster.
             break
     plan, is_ours = run.plan, held.run is None
-    if plan.config.archive:
+    if run.place is not None:
         watch_exit()
         return wishes.settle(plan, wish or by_default, until_s, is_ours=is_ours)
     if records.is_running(plan):

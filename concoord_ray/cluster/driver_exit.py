@@ -13,6 +13,7 @@ import time
 
 import ray
 
+from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import actors, ownership, records
 from concoord_ray.cluster.attachment import attachments, detach
 from concoord_ray.cluster.members import await_archive
@@ -72,7 +73,7 @@ def _leave() -> None:
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:
     until_s = time.monotonic() + (_RELEASE_TIMEOUT_S if is_last else _FLUSH_TIMEOUT_S)
-    if records.find_view(plan) is None:  # The members that serve this process are in another cluster.
+    if records.is_guest(plan) and not _is_released(plan):
         for each in attachments():
             if each.plan.clients_id == plan.clients_id and each.is_usable():
                 await_archive(each.client, _FLUSH_TIMEOUT_S)
@@ -82,6 +83,11 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
     elif records.find_view(plan) is not None:
         detach(plan.name)
         ownership.checkpoint(plan, until_s, _SNAPSHOT_BYTES)
+
+
+def _is_released(plan: Plan) -> bool:
+    """Return whether the archive's last owner has ended in order, so that the archive has every call."""
+    return (last := ownership.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
 
 
 def _has_started_ray() -> bool:

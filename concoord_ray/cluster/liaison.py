@@ -68,7 +68,7 @@ _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
 #: How often a guest checks that its offer still has its members' addresses.
 _OFFER_INTERVAL_S = 5.0
 #: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
-_START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 120.0, 3600.0
+_START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 30.0, 3600.0
 #: The settings that a first run does not inherit from the archive's last owner.
 _OF_CLUSTER = ("acceptors", "replicas", "registries")
 

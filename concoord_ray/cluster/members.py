@@ -63,6 +63,7 @@ _NOTED_SHARE = 0.1
 _RELEASE_ATTEMPT_S = 5.0
 #: How long a drain that has spent its timeout on holders then waits for the release.
 _RELEASE_AFTER_HOLDERS_S = 45.0
+_TELL_OF_HOLDERS_S = 10.0
 #: How long the status of a guest waits for the other cluster's directory.
 _DIRECTORY_TIMEOUT_S = 3.0
 
@@ -475,21 +476,30 @@ def drain(node_id: str, timeout_s: float) -> None:
 
     Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
-    began_s, limit_s, told = time.monotonic(), timeout_s, ""
+    until_s = time.monotonic() + timeout_s
     for gone in records.drained_nodes() - actors.alive_nodes().keys():
         records.mark_drained(gone, is_drained=False)
     records.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
     for name in records.plan_names():
-        while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
-            if run.waits_for is Reason.HOLDERS and run.hindrance != told:
-                limit_s, told = timeout_s + _RELEASE_AFTER_HOLDERS_S, run.hindrance
-                logger.warning("%r has no successor, so the drain waits up to %g s. %s", name, timeout_s, told)
-            if time.monotonic() > began_s + limit_s:
-                raise CallTimeout(
-                    f"The ensemble {name!r} still needs node {node_id[:8]}: {why}. The drain continues; to "
-                    f"cancel it: concoord drain --undo {node_id[:8]}"
-                )
-            time.sleep(2 * _LOOK_AGAIN_S)
+        _await_unneeded(name, node_id, until_s)
+
+
+def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
+    held, tell_at_s = "", 0.0
+    while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
+        now_s = time.monotonic()
+        held = run.hindrance if run.waits_for is Reason.HOLDERS else held
+        if run.waits_for is Reason.HOLDERS and now_s >= tell_at_s:
+            logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, held)
+            tell_at_s = now_s + _TELL_OF_HOLDERS_S
+        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if held else 0.0):
+            raise CallTimeout(
+                f"The ensemble {name!r} still needs node {node_id[:8]}: {why}. The drain continues; to cancel it: "
+                f"concoord drain --undo {node_id[:8]}"
+            )
+        time.sleep(2 * _LOOK_AGAIN_S)
+    if held and time.monotonic() > until_s:
+        logger.warning("%r has released its archive; these holds end with their leases. %s", name, held)
 
 
 def is_cluster_ending(config: Config) -> bool:

@@ -14,6 +14,7 @@ import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import ownership
+from concoord_ray.protocol.commands import GENERATION_SHIFT
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.support.s3 import s3_server
@@ -161,12 +162,17 @@ def test_local_disks_win_only_while_the_archive_has_their_history(
     concoord.flush(name)
     shutil.copytree(bucket, tmp_path / "earlier", ignore=shutil.ignore_patterns("*#*"))
     assert add() == 2
+    lock = concoord.Lock.options(name="lock", ensemble=name).remote()
+    with lock as old_token:
+        pass
     crash()
     assert len(list((disks / name).iterdir())) == 1
     shutil.rmtree(bucket)
     (tmp_path / "earlier").rename(bucket)
     concoord.init(name, storage=disks, **settings)
     assert add() == 3
+    with lock as token:  # The disks may be a copy, and their owner cut off: its tokens must stay below.
+        assert token >> GENERATION_SHIFT > old_token >> GENERATION_SHIFT
     concoord.flush(name)
     crash()
 
