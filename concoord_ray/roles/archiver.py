@@ -226,9 +226,9 @@ class Archiver:
         upload = partial(self._chain.upload_fenced, named, data, boot.ensemble)
         for attempt in itertools.chain([upload] * _FENCED_ATTEMPTS, itertools.cycle((write, upload))):
             if isinstance(result := await self._request(_SAVING, attempt), str):
+                self._saved_to = result
                 break
             await asyncio.sleep(_FENCED_RETRY_S)
-        self._saved_to = result
         self._log(self._fenced())
         self._tell(time.monotonic())
 

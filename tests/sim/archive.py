@@ -98,8 +98,9 @@ class Objects:
     def lose_links(self) -> None:
         """Delete the links that a restore needs, except the last, as a careless operator might."""
         last = self.chain[-1]
-        for self.lost_link in range(last.first_link, last.number):
-            self.content.pop(key_of(self.lost_link), None)
+        for number in range(last.first_link, last.number):
+            self.content.pop(key_of(number), None)
+            self.lost_link = number
             self._watch.counts["lost links"] += 1
 
     @property
@@ -302,6 +303,8 @@ class ArchivedStack(FullStack):
     def check_archive(self) -> None:
         """Heal the bucket, and check what the archive and the run come to."""
         self._is_healed = True
+        if not self._has_rival:  # Now no call causes a snapshot that would hide the loss.
+            self.objects.lose_links()
         self.world.run(1.0)  # The rival gives up, or claims.
         for _ in range(round(self.scenario.patience_s / _LOOK_AGAIN_S)):
             if self._is_settled():
@@ -335,7 +338,7 @@ class ArchivedStack(FullStack):
     def check_saved(self, place: str) -> None:
         """Check the state that a fenced run has saved, in the bucket or on a disk."""
         key = place.removeprefix(self._chain.bucket.url_of(""))
-        data = self.objects.content.get(key) if key != place else Path(place.partition(" on ")[0]).read_bytes()
+        data = Path(place.partition(" on ")[0]).read_bytes() if " on " in place else self.objects.content.get(key)
         self.watch.counts["saved states"] += 1
         if not data or parse_file(data, place)[0].slot <= max(self._slots_with_commands(), default=-1):
             raise Broken(FencedRunsSaveEverything(), f"the state in {place!r} lacks commands")

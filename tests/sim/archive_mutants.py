@@ -129,7 +129,7 @@ ARCHIVE = (
         "FencedRunsSaveEverything",
         40,
     ),
-    _mutant("only the snapshot is checked", replacing(Chain, "missing", lambda *_: {}), "ArchiveCatchesUp", 60),
+    _mutant("only the snapshot is checked", replacing(Chain, "missing", lambda *_: {}), "ArchiveCatchesUp", 100),
     _mutant(
         "the log is kept for the archive without a limit",
         replacing(ChainWriter, "needed_slot", _keeps_the_whole_log),
