@@ -39,6 +39,7 @@ from concoord_ray.cluster.members import (
     check_disks,
     destroy,
     gather_status,
+    notes_on_ray,
     resize,
     shut_down_error,
 )
@@ -264,7 +265,14 @@ def start_or_attach(
             if records.find_current(plan) is None or records.find_for_clients(plan) is not None:
                 raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
         else:
+            for note in notes_on_ray():
+                _warn_once(note)
             return Ensemble(plan)
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
 
 
 def _start(name: str, config: Config, given: Mapping[str, Any], wish: Wish | None, until_s: float) -> Plan | None:

@@ -392,6 +392,8 @@ class RoleActor:
         self._boot, self._host = decoded, host
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
+        if revive is not None and not host.is_restarted:  # If a trial ends the process, it does so only once.
+            threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
         if not await self._start(decoded, host):
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, host))
 
@@ -497,6 +499,16 @@ class RoleActor:
             await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
         except StorageError as error:  # Nobody needs these data.
             logger.warning("data of a former member of %r stay where they are: %s", boot.name, error)
+
+
+def _try_ray() -> None:
+    """Record what does not work with this version of Ray, for ``init`` and ``status``."""
+    from concoord_ray.ray_private.trial import find_losses  # noqa: PLC0415  # It would slow every first call.
+
+    losses = find_losses(look_for_autoscaler)
+    for loss in [each for each in losses if each not in records.find_losses()]:
+        logger.warning("%s", loss)
+    records.set_losses(losses)
 
 
 async def _keep_reconciler(plan: Plan, revive: Revive) -> None:

@@ -46,6 +46,7 @@ from concoord_ray.protocol.commands import Flush, Lookup, Quarantine
 from concoord_ray.protocol.reports import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
+from concoord_ray.ray_private.trial import untested_release
 from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
@@ -581,6 +582,7 @@ class EnsembleStatus:
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
     #: They also name the objects and methods in which the replicas have lately differed, and jumps of the clock.
+    #: The last ones say what does not work with this version of Ray.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
@@ -614,9 +616,18 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     own = _status_of(plan, Observed(plan.config, layout, actors.find_nodes(), reports), faults, gateways)
     run = records.find_run(plan)
     if run is not None and run.is_guest:
-        return _status_of_guest(run, own)
-    is_hindered = run is not None and run.hindrance and run.waits_for is not Reason.WRITER  # That has its own note.
-    return dataclasses.replace(own, notes=(*own.notes, run.hindrance)) if run and is_hindered else own
+        own = _status_of_guest(run, own)
+    elif run is not None and run.hindrance and run.waits_for is not Reason.WRITER:  # That has its own note.
+        own = dataclasses.replace(own, notes=(*own.notes, run.hindrance))
+    return dataclasses.replace(own, notes=(*own.notes, *notes_on_ray()))
+
+
+def notes_on_ray() -> list[str]:
+    """Return texts that say what no longer holds with this cluster's Ray, and whether it is newer than the tested ones.
+
+    In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
+    """
+    return [*untested_release(), *records.find_losses()]
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:

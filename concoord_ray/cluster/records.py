@@ -447,6 +447,16 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
     records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
 
 
+def find_losses() -> list[str]:
+    """Return what no longer holds with this cluster's Ray, as a registry has last found (``ray_private.trial``)."""
+    return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
+
+
+def set_losses(losses: list[str]) -> None:
+    """Record the result of ``ray_private.trial``."""
+    records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+
+
 def find_job_default(job_id: str) -> str | None:
     """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
     found = records().get(f"default:{job_id}")

@@ -129,6 +129,12 @@ def variables_of_new_job() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in JOB_VARIABLES} | {UV_VARIABLE: "0"}
 
 
+def knows_job_variables() -> bool:
+    """Return whether Ray's constants still name the variables that ``variables_of_new_job`` changes."""
+    of_config = find("ray._private.runtime_env.constants", "RAY_JOB_CONFIG_JSON_ENV_VAR")
+    return of_config in JOB_VARIABLES and find("ray._private.ray_constants", UV_VARIABLE) is not None
+
+
 # Ray's processes on this machine.
 
 _GCS = "--gcs-address="

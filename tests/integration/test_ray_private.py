@@ -1,20 +1,22 @@
-"""The package works on a Ray that has none of the private names of ``ray_private`` but its key-value store."""
+"""The package works, and says what is lost, if Ray's private names are gone or have other signatures."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import ray
 from ray.util.client import ray as client
 
 import concoord_ray as concoord
+from concoord_ray.cluster.attachment import detach
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private import cluster as of_cluster
-from concoord_ray.ray_private import worker
+from concoord_ray.ray_private import trial, worker
 from concoord_ray.ray_private.worker import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
@@ -24,30 +26,55 @@ from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
-#: Removes Ray's private names. Python runs ``sitecustomize.py`` first in every process that has it on its path.
-TAKE_AWAY = '''
+#: Changes all private names of Ray but its key-value store, for this package. ``how`` is "removed" or "signatures".
+CHANGE = '''
+import importlib
+import operator
+
 import ray
 
-from concoord_ray.ray_private import cluster, worker
+from concoord_ray import ray_private
+from concoord_ray.ray_private import cluster, trial, worker
+
+
+class Changed:
+    """Stands for a private part of Ray in which every function needs a new argument."""
+
+    def __init__(self, real):
+        self.real = real
+
+    def __getattr__(self, name):
+        found = getattr(self.real, name)
+        if callable(found):
+            return lambda *arguments, new_argument, **more: None
+        return Changed(found) if name in ("worker", "global_worker", "core_worker", "state", "ray") else found
 
 
 class Public:
-    """Ray without its private names."""
-
     def __getattr__(self, name):
-        if name.startswith("_"):
+        if name.startswith("_") and how == "removed":
             raise AttributeError(name)
-        return getattr(ray, name)
+        return Changed(ray._private) if name == "_private" else getattr(ray, name)
+
+
+def find(module, path):
+    if module == "ray" or "_kv" in module:
+        return ray_private.find(module, path)
+    if how == "removed":
+        raise AttributeError(path)
+    return operator.attrgetter(path)(Changed(importlib.import_module(module)))
 
 
 worker.ray = Public()
-worker.find = cluster.find = lambda module, path, find=worker.find: find(module, path if "_kv" in module else "gone")
-worker._LOOP = None
+worker.find = cluster.find = trial.find = find
+if how == "removed":
+    worker._LOOP = None
 '''
 
 
 LIVE = """
-import asyncio, os, runpy, signal
+import asyncio, logging, os, runpy, signal, sys, time
+logging.getLogger("concoord_ray.api").addHandler(logging.StreamHandler(sys.stdout))
 runpy.run_path(site)
 os.environ["PYTHONPATH"] = os.path.dirname(site) + os.pathsep + os.environ["PYTHONPATH"]
 import ray
@@ -73,6 +100,10 @@ has_it, pid, *known = ray.get(hold.remote(lock))
 print(has_it, *known)
 os.kill(pid, signal.SIGKILL)
 print(lock.acquire(timeout=patience_s))
+until_s = time.monotonic() + patience_s
+while not any("a task that has ended keeps its locks" in note for note in concoord.status().notes):
+    assert time.monotonic() < until_s
+    time.sleep(0.1)
 
 concoord.shutdown()
 concoord.init(storage=storage, timeout_s=patience_s)
@@ -87,20 +118,68 @@ ray.shutdown()
 def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tmp_path: Path) -> None:
     """The ensemble starts, is called on every path, loses its leader, and starts again from its data."""
     site = tmp_path / "sitecustomize.py"
-    site.write_text(TAKE_AWAY)
+    site.write_text(f'how = "removed"{CHANGE}')  # Python runs it first in every process that has it on its path.
     found = drivers.run(
         LIVE, connect=False, timeout_s=230, site=str(site), storage=str(tmp_path / "data"), patience_s=INIT_TIMEOUT_S
     )
-    assert found == ["1 2 3", "4", "True True", "True", "5"]
+    warned = [line for line in found if line.startswith("With Ray")]
+    assert [line for line in found if line not in warned] == ["1 2 3", "4", "True True", "True", "5"]
+    assert sum("a task that has ended keeps" in line for line in warned) == 1  # Once, though ``init`` ran twice.
 
 
-@pytest.fixture
-def _public(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove every private name from this process, until the test ends."""
-    for name in ("ray", "find", "_LOOP"):
-        monkeypatch.setattr(worker, name, getattr(worker, name))
-    monkeypatch.setattr(of_cluster, "find", vars(of_cluster)["find"])
-    exec(TAKE_AWAY, {})
+@pytest.fixture(params=["removed", "signatures"])
+def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Callable[[], None]:
+    """A function that changes Ray's private names in this process, until the test ends."""
+    for module, name in ((worker, "ray"), (worker, "find"), (worker, "_LOOP"), (of_cluster, "find"), (trial, "find")):
+        monkeypatch.setattr(module, name, getattr(module, name))
+    return lambda: exec(CHANGE, {"how": request.param})
+
+
+def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
+    @ray.remote(num_cpus=0)
+    class Trying:
+        async def losses(self, source: str, how: str) -> str:
+            exec(source, {"how": how})
+            return "\n".join(await asyncio.to_thread(trial.find_losses, lambda: True))
+
+    actor = cast("Any", Trying).remote()
+    assert ray.get(actor.losses.remote("", ""), timeout=120) == ""
+    of_signatures = ("retried in the same", "import shutdown", "is dropped", "another process", "keeps its CPU")
+    of_signatures += ("is copied", "concoord drain", "--address", "Ray Client")
+    of_names = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
+    for how, expected in (("signatures", of_signatures), ("removed", of_names)):
+        losses = ray.get(actor.losses.remote(CHANGE, how), timeout=120)
+        assert [each for each in expected if each not in losses] == [], losses
+        assert len(losses.splitlines()) == len(expected), losses
+    ray.kill(actor)
+
+
+def test_a_newer_ray_is_reported_once_and_fails_no_probe(
+    ensemble: concoord.Ensemble, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    until(lambda: ensemble.status().is_ready)
+    assert [note for note in ensemble.status().notes if "Ray 2" in note] == []
+    monkeypatch.setattr(trial, "NEWEST_TESTED", (2, 9))
+    concoord.init()
+    status = concoord.init().status()
+    assert caplog.text.count("is newer than 2.9") == " ".join(status.notes).count("is newer than 2.9") == 1
+    assert status.is_ready
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_calls_work_without_the_private_names(change: Callable[[], None]) -> None:
+    change()
+    detach("default")  # An attachment keeps what it has found out about Ray.
+    try:
+        lock, counter = concoord.Lock.remote(), concoord.Counter.remote()
+        assert (counter.increment(), ray.get(counter.increment.remote(), timeout=60)) == (1, 2)
+        with lock:
+            waiting = lock.acquire.remote(timeout=0.1)
+            assert ray.get(waiting, timeout=60) is False
+        assert (worker.task_attempt(), of_cluster.draining_nodes(), worker.own_refs()) == (0, set(), None)
+        assert of_cluster.cluster_address("auto") == "auto"
+    finally:
+        detach("default")
 
 
 def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
@@ -123,11 +202,6 @@ def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
     assert ray.get(reading, timeout=60) == [5, 2 << 20]
     with pytest.raises(ValueError, match="why"):
         ray.get(failed, timeout=60)
-
-
-def test_own_refs_are_not_available_without_the_private_names(request: pytest.FixtureRequest) -> None:
-    request.getfixturevalue("_public")
-    assert worker.own_refs() is None
 
 
 LEAVING = """
@@ -166,17 +240,17 @@ def test_a_process_may_leave_ray_while_its_threads_call(ensemble: concoord.Ensem
     concoord.delete(counter)
 
 
-def test_the_worker_id_is_the_same_without_the_private_names(request: pytest.FixtureRequest) -> None:
+def test_the_worker_id_is_the_same_without_the_private_names(change: Callable[[], None]) -> None:
     known = worker.worker_id()
     assert known
-    request.getfixturevalue("_public")
+    change()
     assert worker.worker_id() == known
     assert not worker.is_worker()
 
 
-def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(request: pytest.FixtureRequest) -> None:
-    request.getfixturevalue("ensemble")
-    request.getfixturevalue("_public")
+@pytest.mark.usefixtures("ensemble")
+def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(change: Callable[[], None]) -> None:
+    change()
     assert worker.new_token(lambda: None) is None
     tally = Tally.remote()
     after = weak_handle(tally)
@@ -217,12 +291,6 @@ def test_concurrent_puts_of_a_record_have_one_winner(records: Records) -> None:
         existed = list(threads.map(lambda n: records.put("test:race", b"%d" % n, overwrite=False), range(8)))
     assert existed.count(False) == 1
     assert records.get("test:race") == b"%d" % existed.index(False)
-
-
-@pytest.mark.usefixtures("_public")
-def test_cluster_address_returns_its_argument_without_the_private_names(cluster: str) -> None:
-    assert of_cluster.cluster_address(cluster) == cluster
-    assert of_cluster.cluster_address("auto") == "auto"
 
 
 def test_ray_client_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,161 @@
+"""Try each capability that rests on Ray's internals, and say what no longer holds for those that fail.
+
+The functions of ``worker`` and ``cluster`` fall back in silence, since most are on the path of a call. Instead each
+registry runs ``find_losses`` once, on a thread, when it first starts. All processes of a cluster have the same Ray, so
+the result holds for them too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import ray
+
+from concoord_ray.ray_private import IN_TRIAL, cluster, find, worker
+
+#: The newest release of Ray that the tests have passed with.
+NEWEST_TESTED = (2, 61)
+
+#: How long a trial waits for something that Ray does at once on an idle machine.
+_PATIENCE_S = 30.0
+_POLL_S = 0.02
+
+
+def untested_release() -> list[str]:
+    """Return a text for the user if this Ray is newer than the tested ones, and else none."""
+    if tuple(map(int, re.findall(r"\d+", ray.__version__)[:2])) <= NEWEST_TESTED:
+        return []
+    text = (
+        f"Ray {ray.__version__} is newer than {NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}, the newest that this concoord_ray "
+        f"was tested with. Anything that is found not to work is reported too. Update concoord_ray when you can."
+    )
+    return [text]
+
+
+def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
+    """Return a text for the user for each capability that this Ray lacks. Call it on a thread of an async actor.
+
+    ``sees_autoscaler`` returns whether a process on the head has read the ``cluster.monitor_mode``.
+    """
+    trials = {**_TRIALS, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
+    return [
+        f"With Ray {ray.__version__}, {lost} ({reason}). Update concoord_ray, or use a Ray that it was tested with."
+        for trial, lost in trials.items()
+        if (reason := _failure_of(trial))
+    ]
+
+
+def _failure_of(trial: Callable[[], object]) -> str:
+    """Run a trial. Return why it has failed, or "" if it has passed."""
+    token = IN_TRIAL.set(True)
+    try:
+        return "" if trial() else "Ray's internals work in another way"
+    except Exception as error:  # A changed Ray may raise anything.
+        return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+    finally:
+        IN_TRIAL.reset(token)
+
+
+def _eventually(holds: Callable[[], bool]) -> bool:
+    until_s = time.monotonic() + _PATIENCE_S
+    while not (is_so := holds()) and time.monotonic() < until_s:
+        time.sleep(_POLL_S)
+    return is_so
+
+
+def _sees_tasks_end() -> bool:
+    """The main thread of an async actor runs no task, so it must look idle."""
+
+    def look() -> tuple[bool, object]:
+        return worker.bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
+
+    return look()[0] and _eventually(lambda: look() == (True, None))
+
+
+def _knows_this_worker() -> bool:
+    is_own_id = worker.worker_id().hex() == ray.get_runtime_context().get_worker_id()
+    return is_own_id and worker.is_worker() and worker.connection_check()()
+
+
+class _Probe:
+    """Records whether Ray would count an ObjectRef inside of it."""
+
+    is_counted = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self.is_counted = worker.counts_references()
+        return int, ()
+
+
+def _counts_handles() -> bool:
+    ray.put(probe := _Probe())
+    knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
+    return probe.is_counted and knows_restarts and worker.before_disconnect(int)
+
+
+def _hears_of_drops() -> bool:
+    dropped, ended = threading.Event(), threading.Event()
+    kept = ray.put(None)  # Ray's core would end this process if the ref were gone before it has read the value.
+    worker.on_end(kept, lambda _: ended.set(), int)
+    return ended.wait(_PATIENCE_S) and bool(worker.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
+
+
+def _makes_refs() -> bool:
+    refs = worker.OwnRefs()
+    refs.bell().ring()
+    ready = refs.ready("ready")
+    return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(int)
+
+
+def _stores_values() -> bool:
+    """Only the signatures are tried: storing takes a second process."""
+    core = find("ray._private.worker", "global_worker.core_worker")
+    inspect.signature(core.put_file_like_object).bind("metadata", "size", "data", "ref", "owner")
+    inspect.signature(core.get_if_local).bind("refs")
+    return bool(core.get_current_node_id().binary() and find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA"))
+
+
+def _finds_clusters() -> bool:
+    address = ray.get_runtime_context().gcs_address
+    return bool(cluster.own_clusters() and cluster.cluster_address(address))
+
+
+def _finds_directory() -> bool:
+    nodes: Any = ray.nodes  # It has no types.
+    (here,) = (node for node in nodes() if node["NodeID"] == ray.get_runtime_context().get_node_id())
+    return (cluster.session_directory(here) / "logs").is_dir()
+
+
+def _knows_nodes() -> bool:
+    nodes: Any = ray.nodes
+    return any(cluster.HEAD_RESOURCE in node["Resources"] for node in nodes()) and bool(cluster.gcs_storage())
+
+
+_AUTOSCALER = (
+    "no autoscaler is noticed, so members keep worker nodes alive; and a script that has started Ray does not release "
+    "its archive, so the next start waits for archive_takeover_s"
+)
+#: Each trial, with what no longer holds if it fails. The gravest losses come first.
+_TRIALS: dict[Callable[[], object], str] = {
+    _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
+    lambda: worker.task_attempt() >= 0: "a task that is retried in the same worker has the locks of its last attempt",
+    worker.disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
+    _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
+    _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
+    _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
+    _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
+    lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",
+    _knows_nodes: "members do not stay on the head under an autoscaler, and do not notice that the cluster is ending",
+    _finds_directory: "the members' default files are not beside Ray's logs",
+    cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
+    _knows_this_worker: "calls are slower, and may hang in a forked child",
+    _finds_clusters: "the concoord command needs --address",
+    lambda: not worker.is_ray_client(): "a process that uses Ray Client is not told why it finds no ensemble",
+    worker.actor_class: "'concoord ps' shows an actor without a name by its pid alone",
+}
