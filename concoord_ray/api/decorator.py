@@ -72,6 +72,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.introspection import read_signature
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Family, Options, Typed
@@ -408,7 +409,7 @@ def _argument_texts(
     Only plain values, such as numbers, and handles are included: for these, equal values have equal reprs.
     """
     try:
-        bound = inspect.signature(cls).bind(*args, **kwargs)
+        bound = read_signature(cls).bind(*args, **kwargs)
     except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
         return {}
     if defaults:

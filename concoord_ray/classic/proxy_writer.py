@@ -25,7 +25,7 @@ from concoord_ray.classic import user_classes
 from concoord_ray.classic.user_classes import ClassLocation
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.introspection import text_of
+from concoord_ray.runtime.introspection import annotations_of, text_of
 from concoord_ray.runtime.methods import OPERATORS, check_names, getter, method_flags
 from concoord_ray.runtime.signatures import callers_signature
 
@@ -496,7 +496,7 @@ class _ProxyMethod:
         self._signature = None if name == "__exit__" else callers_signature(cls, name)
         self._annotations = {
             of: each.strip("'\"") if isinstance(each, str) else inspect.formatannotation(each)
-            for of, each in getattr(inspect.unwrap(method), "__annotations__", {}).items()
+            for of, each in (annotations_of(inspect.unwrap(method)) if callable(method) else {}).items()
         }
 
     def text(self, name: str, decorator: str, result: str, doc: str = "") -> str:

@@ -22,7 +22,6 @@ import enum
 import errno
 import fcntl
 import functools
-import inspect
 import ipaddress
 import logging
 import math
@@ -74,6 +73,7 @@ from concoord_ray.logs import LogPosition
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, position_of
 from concoord_ray.protocol.commands import Lookup, ObjectInfo
+from concoord_ray.runtime.introspection import read_signature
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 #: How many ports to try if ``-p`` is not given.
@@ -227,7 +227,7 @@ def _load_replicated(name: str) -> Any:
     cls = load_class(name)
     ensemble.check_name(name)
     try:
-        inspect.signature(cls).bind()
+        read_signature(cls).bind()
     except TypeError as error:
         raise ConfigurationError(
             f"{name}() cannot be created: {error}. Give its arguments defaults; a proxy's __concoordinit__(...) "

@@ -56,6 +56,8 @@ from concoord_ray.pickling.fields import as_instance_of, known_fields
 from concoord_ray.pickling.shared_memory import set_attributes
 from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.pickling.versions import (
+    HAS_LAZY_ANNOTATIONS,
+    OF_ANNOTATIONS,
     LruCache,
     Version,
     found_at,
@@ -76,7 +78,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.introspection import identity, text_of
+from concoord_ray.runtime.introspection import annotations_of, identity, text_of
 from concoord_ray.runtime.methods import without_additions
 
 _PROTOCOL = 5
@@ -186,6 +188,10 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return by_tag
         if by_value and type(obj) is FunctionType and is_dispatcher(obj):
             return reduce_dispatcher(obj)
+        if by_value and HAS_LAZY_ANNOTATIONS and type(obj) is FunctionType:
+            if obj.__name__ == "__annotate__":  # A wrapper has copied it. Its closure has the insides of a class.
+                return type(None), ()
+            _settle_annotations(obj)
         is_typevar = by_value and issubclass(type(obj), TypeVar)
         reduced = reduce_typevar(obj) if is_typevar else super().reducer_override(obj)
         if not by_value or reduced[0] not in CLASS_ID_POSITION:
@@ -193,7 +199,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         make, args, *rest = reduced
         if rest:
             members, slots = rest[0]
-            rest[0] = without_additions(members), slots
+            rest[0] = _with_annotations(obj, without_additions(members)), slots
         if make is make_empty_enum:
             members, slots = rest[0]
             args, members = with_members(obj, args, members)
@@ -208,6 +214,22 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     def _class_id(self, obj: Any, drawn: str) -> Any:
         """Return the id to send with a class or TypeVar, instead of the random one that cloudpickle has ``drawn``."""
         return tuple(version_of(obj))
+
+
+def _settle_annotations(function: FunctionType) -> None:
+    """Replace annotations that cannot be evaluated by their source text, since cloudpickle is about to read them."""
+    try:
+        _ = function.__annotations__
+    except Exception:  # An annotation is any expression.
+        function.__annotations__ = annotations_of(function)
+
+
+def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes to pickle for a class. cloudpickle would leave out annotations that nobody has read."""
+    if not HAS_LAZY_ANNOTATIONS:
+        return members
+    others = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
+    return others | {"__annotations__": found} if (found := annotations_of(cls)) else others
 
 
 #: Replicated objects in a result, by identity: (ensemble id, ``ObjectInfo``).

@@ -21,6 +21,7 @@ code both work as usual.
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 import dis
 import enum
@@ -51,7 +52,7 @@ from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
-from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.introspection import annotations_of, identity
 from concoord_ray.runtime.methods import without_additions
 
 LruCache: type = type(functools.lru_cache(len))
@@ -71,6 +72,11 @@ _BUDGET = 20_000
 
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
+#: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
+HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
+OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
+#: The flag that a function has from Python 3.14 on if its first constant is a docstring.
+_HAS_DOCSTRING = 1 << 26
 
 #: For each module that is sent by value, the names of the attributes that code uses. ``_used`` adds to them whenever
 #: the version of a class is computed, and ``used_part`` sends only these attributes.
@@ -447,6 +453,11 @@ def _content_of(vertex: Any) -> list[Any]:
     members = {
         name: member for name, member in without_additions(vars(vertex)).items() if _is_content(vertex, name, member)
     }
+    if HAS_LAZY_ANNOTATIONS:
+        members = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
+        # Ray's copy of a class lacks annotations that nobody has read. A metaclass, such as pydantic's, has read them.
+        if type(vertex) not in (type, abc.ABCMeta, enum.EnumMeta):
+            members["__annotations__"] = annotations_of(vertex)
     if issubclass(vertex, enum.Enum):
         names = vertex.__members__
         members = {name: member for name, member in members.items() if name not in names and not _is_sunder(name)}
@@ -520,16 +531,20 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 
 
 def _of_code(code: CodeType) -> list[Any]:
-    consts = own_constants(code)
-    if consts and type(consts[0]) is str and not code.co_name.startswith("<"):
+    steps, consts = code.co_code, own_constants(code)
+    if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
+        used = list(dis.get_instructions(code))
+        steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()
+        consts = tuple(step.argval for step in used if step.opcode in dis.hasconst)
+    elif consts and type(consts[0]) is str and not code.co_name.startswith("<"):
         consts = (None, *consts[1:])  # The docstring.
     return [
         code.co_name,
         code.co_argcount,
         code.co_posonlyargcount,
         code.co_kwonlyargcount,
-        code.co_flags,
-        code.co_code,
+        code.co_flags & ~_HAS_DOCSTRING,
+        steps,
         consts,
         code.co_names,
         code.co_varnames,

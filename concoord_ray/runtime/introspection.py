@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import re
+import sys
+from typing import Any
 
 from concoord_ray.runtime.limits import is_out_of_memory
 
@@ -15,6 +18,30 @@ def type_name(kind: type) -> str:
     """Return "module.QualifiedName" of a class, without running its metaclass's code. Builtins have no module part."""
     module, name = vars(type)["__module__"].__get__(kind), vars(type)["__qualname__"].__get__(kind)
     return name if module == "builtins" else f"{module if isinstance(module, str) else '?'}.{name}"
+
+
+# From Python 3.14 on, annotations are evaluated when they are first read. That fails if they use a name that only type
+# checkers import, or that of a class which is still being defined. Their source text is used then.
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    def annotations_of(code: Any) -> dict[str, Any]:
+        """Return the annotations of a function or class."""
+        try:
+            return get_annotations(code)
+        except Exception:  # An annotation is any expression.
+            return get_annotations(code, format=Format.STRING)
+
+    def read_signature(function: Any, *, follow_wrapped: bool = True) -> inspect.Signature:
+        """Return the ``inspect.signature`` of a function or class."""
+        try:
+            return inspect.signature(function, follow_wrapped=follow_wrapped)
+        except Exception:
+            return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+
+else:
+    annotations_of, read_signature = inspect.get_annotations, inspect.signature
 
 
 def text_of(error: BaseException) -> str:

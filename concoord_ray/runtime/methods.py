@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from concoord_ray.errors import ConfigurationError, IdempotencyError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
 from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.introspection import read_signature
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _C = TypeVar("_C", bound=type)
@@ -225,7 +226,7 @@ def with_block(
     """
 
     def mark(method: _F) -> _F:
-        parameters = tuple(inspect.signature(method).parameters)[1:]
+        parameters = tuple(read_signature(method).parameters)[1:]
         return in_caller(BlockCalls(enter, leave, grant, shared, reports_errors, parameters))(method)
 
     return mark
@@ -310,12 +311,12 @@ class Guard(NamedTuple):
 def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
     """Build the ``Guard`` of ``method``. Raises TypeError if ``function`` needs an argument that ``method`` lacks."""
     try:
-        own = list(inspect.signature(function).parameters.values())[1:]
+        own = list(read_signature(function).parameters.values())[1:]
     except ValueError:  # A builtin without a signature.
         own = []
     if any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own):
         return Guard(function, None, (), {})
-    known = {name: each for name, each in list(inspect.signature(method).parameters.items())[1:] if name != COMMAND}
+    known = {name: each for name, each in list(read_signature(method).parameters.items())[1:] if name != COMMAND}
     for each in own:
         if each.name not in known and each.default is each.empty:
             raise TypeError(
@@ -447,7 +448,7 @@ def with_command(
     Otherwise it is added to ``kwargs``, in place.
     """
     if args:
-        named = [name for name, each in inspect.signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
+        named = [name for name, each in read_signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
         position = named.index(COMMAND) if COMMAND in named else len(args)
         if position < len(args):
             return (*args[:position], command, *args[position:])
@@ -457,7 +458,7 @@ def with_command(
 
 def _takes_command(method: Callable[..., Any]) -> bool:
     try:
-        return COMMAND in inspect.signature(method).parameters
+        return COMMAND in read_signature(method).parameters
     except (TypeError, ValueError):  # A builtin without a signature.
         return False
 

@@ -24,6 +24,7 @@ from concoord_ray.protocol.commands import (
     WaitParameters,
 )
 from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.introspection import read_signature
 from concoord_ray.runtime.methods import (
     COMMAND,
     getter,
@@ -94,7 +95,7 @@ def _help_of(cls: type, name: str) -> Help:
 def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     """Return a method's signature without ``self`` and ``_concoord_command``, None if it has no signature."""
     try:
-        signature = inspect.signature(getter(own_attribute(cls, name)))
+        signature = read_signature(getter(own_attribute(cls, name)))
     except (TypeError, ValueError):  # A builtin.
         return None
     given = list(signature.parameters.values())

@@ -7,13 +7,12 @@ created, found, stored and quarantined like any other object. ``machine.families
 from __future__ import annotations
 
 import copy
-import inspect
 from typing import Any
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.introspection import identity, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
 _IMMUTABLE = PLAIN_TYPES | {object}
@@ -45,7 +44,7 @@ class Blueprint:
             return
         # Any other constructor may have effects, such as timers, so it runs only for a key.
         try:
-            inspect.signature(cls).bind(*self._args, **self._kwargs)
+            read_signature(cls).bind(*self._args, **self._kwargs)
         except TypeError as error:
             raise TypeError(f"{cls.__name__}() does not take the arguments of keyed(): {error}") from None
         except ValueError:  # A subclass of a builtin may have no signature.

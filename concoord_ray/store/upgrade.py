@@ -12,7 +12,6 @@ classes, or if ``migrate`` reads it.
 
 from __future__ import annotations
 
-import inspect
 import io
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -36,7 +35,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
-from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.introspection import identity, read_signature
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.store.code import LOCAL, Code, Library
 from concoord_ray.store.families import Blueprint
@@ -187,7 +186,7 @@ def _obstacle(timer: Timer) -> str:
     if type(callback) is partial:
         callback, args, keywords = callback.func, (*callback.args, *args), callback.keywords
     try:
-        inspect.signature(callback, follow_wrapped=False).bind(*args, **keywords)
+        read_signature(callback, follow_wrapped=False).bind(*args, **keywords)
     except TypeError as error:
         return f"{getattr(callback, '__qualname__', 'its callback')} does not take the timer's arguments ({error})"
     except ValueError:  # Some builtins have no signature.

@@ -20,13 +20,17 @@ def loader() -> Iterator[Load]:
     """Yield a function that loads source as a module, as another process does, or a later run after an edit."""
     loaded = set()
 
-    def load(source: str, name: str = "a_users_module", folder: str = "/somewhere") -> types.ModuleType:
+    def load(
+        source: str, name: str = "a_users_module", folder: str = "/somewhere", *, evaluates_annotations: bool = False
+    ) -> types.ModuleType:
         module = types.ModuleType(name)
         module.__file__ = f"{folder}/{name}.py"
         sys.modules[name] = module
         loaded.add(name)
         forget(name)
-        exec(compile(textwrap.dedent(source), module.__file__, "exec"), vars(module))
+        exec(
+            compile(textwrap.dedent(source), module.__file__, "exec", dont_inherit=evaluates_annotations), vars(module)
+        )
         return module
 
     try:

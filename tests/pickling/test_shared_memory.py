@@ -7,6 +7,7 @@ import itertools
 import mmap
 import random
 import re
+import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -176,6 +177,8 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
 
 @pytest.mark.parametrize("what", KEPT)
 def test_shared_memory_survives_a_restore(what: str) -> None:
+    if what == "a cycle" and sys.version_info[:2] > (3, 13):
+        pytest.skip("Python no longer pickles the iterators of itertools")
     restore_and_run(*KEPT[what])
 
 
@@ -260,7 +263,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "odict_values": lambda: OrderedDict(mapping()).values(),
     "odict_items": lambda: OrderedDict(mapping()).items(),
     "odict_iterator": lambda: iter(OrderedDict(mapping())),
-    "dict_keyiterator": lambda: itertools.cycle(mapping()),
+    "dict_keyiterator": lambda: zip(mapping(), "abc", strict=False),
     "dict_valueiterator": lambda: iter(mapping().values()),
     "dict_itemiterator": lambda: enumerate(mapping().items()),
     "dict_reversekeyiterator": lambda: reversed(mapping()),
@@ -309,7 +312,7 @@ class Ledger:
         self.things = np.array([[], {}, None, 1], dtype=object)
         self.last = self.things[2:]
         self.names = MappingProxyType(self.columns)
-        self.turn = itertools.cycle(range(4))
+        self.turn = iter([0, 1, 2, 3] * 1000)
         self.count, self.seen = counter()
 
     def step(self, choice: int, place: int, value: int) -> str:

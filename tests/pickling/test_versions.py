@@ -203,6 +203,8 @@ class Account(Base):
     def total(self):
         """All of it."""
         return helper(self.n) + PRICES["a"]
+    def label(self):
+        return "open"[1:3]
 '''
 
 
@@ -235,6 +237,8 @@ def test_edits_without_effect_keep_the_version(load: Load, old: str, new: str) -
         ("class Base:\n    pass", "class Base:\n    x = 1"),
         ('PRICES["a"]', 'PRICES["b"]'),
         ("def total", "def sum"),
+        ('"open"', '"shut"'),
+        ("[1:3]", "[1:4]"),
         ("Account.made += 1", "pass"),
     ],
 )
