@@ -88,8 +88,8 @@ clean:
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 10) <= v <= (3, 13) else \
-	  "%s is Python %d.%d; concoord_ray needs 3.10 to 3.13. Name one: make PYTHON=python3.11" % ((sys.executable,) + v))'
+	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 10) <= v <= (3, 14) else \
+	  "%s is Python %d.%d; concoord_ray needs 3.10 to 3.14. Name one: make PYTHON=python3.11" % ((sys.executable,) + v))'
 	$(PYTHON) -m venv $(VENV)
 
 # Editable: what is in the tree is what runs, in this process and in the workers that Ray starts.

@@ -113,6 +113,8 @@ def try_here() -> None:
             assert time.monotonic() < until_s, "the dead replica does not come back"
             time.sleep(0.2)
         _say("Ray has started it again")
+        losses = [note for note in concoord.status().notes if note.startswith("With Ray")]
+        assert not losses, losses
     finally:
         _command("shutdown")
     assert _command("ls") == ""

@@ -27,7 +27,7 @@ jobs:
         include:
           - { target: lint, python: "3.11" }
           - { target: test, python: "3.10" }
-          - { target: test, python: "3.13" }
+          - { target: test, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
         with:
