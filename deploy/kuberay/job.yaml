@@ -24,7 +24,10 @@ spec:
             - name: ray
               image: &image registry.example.com/concoord:1
               env: &settings
-                - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/concoord"}
+                - {name: CONCOORD_ARCHIVE, value: "s3://your-bucket/jobs"}
+                # To use the objects of a service, give the service's archive above, and add the next line. The job
+                # is then only a client: it starts no members, and never takes the ensemble over.
+                # - {name: CONCOORD_TAKEOVER, value: "0"}
                 - {name: CONCOORD_LABEL_SELECTOR, value: concoord=member}
               # The bucket's variables, such as AWS_ACCESS_KEY_ID. Pods with a role for the bucket need none.
               envFrom: &bucket

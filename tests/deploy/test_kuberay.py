@@ -13,6 +13,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -122,12 +123,14 @@ class Pod(Host):
 
     _numbers = itertools.count(2)
 
-    def __init__(self, group: dict[str, Any], head: Pod | None = None) -> None:
+    def __init__(self, group: dict[str, Any], head: Pod | None = None, *, archive: str = "") -> None:
         (self._container,) = group["template"]["spec"]["containers"]
         address = f"{head.address if head else '127.0.0.1'}:6379"
         variables = {each["name"]: each["value"] for each in self._container["env"]} | {"RAY_ADDRESS": address}
         mounts = {mount["mountPath"]: claim_of(group) for mount in self._container.get("volumeMounts", ())}
-        if "CONCOORD_ARCHIVE" in variables:  # A shared directory stands in for the bucket.
+        if archive:
+            variables["CONCOORD_ARCHIVE"] = archive
+        elif "CONCOORD_ARCHIVE" in variables:  # A shared directory stands in for the bucket.
             mounts["/srv/bucket"], variables["CONCOORD_ARCHIVE"] = "bucket", "file:///srv/bucket"
         variables["PYTHONPATH"] = f"{FILES}:{ROOT}"
         setup = "mount -t tmpfs none /srv"
@@ -153,8 +156,9 @@ class Pod(Host):
         command = shlex.join(self._container["startupProbe"]["exec"]["command"])
         until(lambda: self.attempt(command)[0] == 0, 2 * PATIENCE_S, 1.0)
 
-    def delete(self) -> None:
+    def delete(self, before_kill: Callable[[], None] = lambda: None) -> None:
         self._hook("preStop")
+        before_kill()
         self.run(f"kill $(cat {OWN}/pid)")
         self._ray.wait(PATIENCE_S)
         self.off()

@@ -39,8 +39,8 @@ class S3Server:
 
     url = "s3://team/state"
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, host: str = "127.0.0.1") -> None:
+        self._directory, self._host = directory, host
         self._ports = _free_ports(2 * len(_SERVICES))
         self._process: subprocess.Popen[bytes] | None = None
         #: The variables that a client needs.
@@ -48,12 +48,12 @@ class S3Server:
             "AWS_ACCESS_KEY_ID": "tester",
             "AWS_SECRET_ACCESS_KEY": "not-a-secret",
             "AWS_REGION": "us-east-1",
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._ports[2 * _SERVICES.index('s3')]}",
+            "AWS_ENDPOINT_URL": f"http://{host}:{self._ports[2 * _SERVICES.index('s3')]}",
         }
 
     def start(self) -> None:
         """Start the server, and wait until it takes a write. The first write creates the bucket."""
-        options = ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={self._directory}", "-s3.port.iceberg=0"]
+        options = [f"-ip={self._host}", f"-ip.bind={self._host}", f"-dir={self._directory}", "-s3.port.iceberg=0"]
         options += ["-master.volumeSizeLimitMB=64", "-volume.max=20", "-master.telemetry=false"]
         for index, service in enumerate(_SERVICES):
             options += [
