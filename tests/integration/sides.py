@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import itertools
 import logging
@@ -146,6 +147,16 @@ def end_load() -> dict[str, Outcome]:
 
 def count() -> int:
     return int(named(concoord.Counter, "count").getvalue())
+
+
+def increment() -> int:
+    return int(named(concoord.Counter, "count").increment())
+
+
+def recover_from(source: str) -> None:
+    concoord.recover(source=source, force=True)
+    with contextlib.suppress(concoord.SessionExpired):
+        count()
 
 
 def is_owner() -> bool:

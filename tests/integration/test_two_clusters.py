@@ -127,6 +127,13 @@ def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Sid
     assert blue(concoord.status).id == green(concoord.status).id
     until(lambda: green(sides.is_owner))
 
+    chain = Chain((tmp_path / "archive").as_uri(), "default")
+    saved, *_ = chain.fenced_states()
+    assert green(sides.increment) == 1
+    green(sides.recover_from, saved)
+    until(lambda: green(sides.is_owner))
+    assert green(sides.increment) == 1
+
     green(concoord.shutdown)
     blue(concoord.shutdown)  # It may be in the middle of its takeover.
-    assert Chain((tmp_path / "archive").as_uri(), "default").end().link.kind is LinkKind.RELEASE
+    assert chain.end().link.kind is LinkKind.RELEASE
