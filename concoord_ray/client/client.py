@@ -26,7 +26,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, Sleeper, Window
+from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, PendingCall, Sleeper, Window, is_resident
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
 from concoord_ray.client.tracker import NO_RESULT, CallTracker
@@ -224,9 +224,15 @@ class Client:
         This does not wait on an event loop. Nor does it wait while an earlier call is unanswered, so only the first
         call of a burst waits.
         """
-        may_wait = not self._inbox and self.tracker.newest is None and asyncio._get_running_loop() is None
+        if self._inbox or self.tracker.newest is not None or asyncio._get_running_loop() is not None:
+            self.begin(call)
+            return False
+        until_s = time.monotonic() + wait_s
+        self._fast_path.attempt(call, wait_s if is_resident() else min(wait_s, KEEP_CPU_S))
+        if call.ending is not None:
+            return True
         self.begin(call)
-        return may_wait and call.wait(wait_s)
+        return call.wait(max(0.0, until_s - time.monotonic()))
 
     def call(
         self,

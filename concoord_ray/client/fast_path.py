@@ -11,6 +11,7 @@ import contextlib
 import logging
 import math
 import secrets
+import select
 import socket
 import struct
 import time
@@ -18,7 +19,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
+from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, PendingCall, is_resident
 from concoord_ray.client.tracker import CallTracker
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
@@ -58,12 +59,16 @@ class FastConnection(BlockingConnection):
         self._sock.settimeout(None)
         read_s = PATIENCE_S if is_resident() else KEEP_CPU_S  # A Ray task that blocks here still occupies its CPU.
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, int(read_s * 1e6)))
+        self._readable = select.poll()
+        self._readable.register(self._sock, select.POLLIN)
 
-    def exchange(self, entry: Entry, *, readonly: bool, may_park: bool = False) -> Reply | Busy | None:
+    def exchange(
+        self, entry: Entry, *, readonly: bool, may_park: bool = False, wait_s: float | None = None
+    ) -> Reply | Busy | None:
         """Send an entry and return its reply; ``Busy`` if the replica refused the entry, None if the reply is late.
 
         The reply is late after ``PATIENCE_S``. If ``may_park`` is set and the caller is a Ray task, it is late after
-        only ``KEEP_CPU_S``.
+        only ``KEEP_CPU_S``. A shorter ``wait_s`` replaces both.
 
         Raises OSError if the connection fails, or if the replica says that it does not lead. The entry may still be
         executed then, since the replica may have accepted it while it was the leader.
@@ -74,9 +79,9 @@ class FastConnection(BlockingConnection):
         self._sock.sendall(pack_length(len(request)) + request)
         while True:
             try:
-                payloads = self._read()
-            except BlockingIOError:  # The kernel's timeout.
-                if may_park or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
+                payloads = self._read() if wait_s is None else self._read_until(began_s + wait_s)
+            except BlockingIOError:  # The time is over.
+                if may_park or wait_s is not None or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
                     return None
                 continue
             for payload in payloads:
@@ -89,6 +94,18 @@ class FastConnection(BlockingConnection):
                         return message
                 elif isinstance(message, NotLeader):
                     raise ConnectionAbortedError("the replica does not lead")
+
+    def _read_until(self, until_s: float) -> list[bytes]:
+        """Read at least one payload. Raises BlockingIOError if none has begun to arrive by ``until_s``.
+
+        The socket's own timeout is too coarse for this: the kernel rounds it up by several milliseconds.
+        """
+        error: type[OSError] = BlockingIOError
+        while (left_s := until_s - time.monotonic()) > 0 and self._readable.poll(left_s * 1e3):
+            if payloads := self._read():
+                return payloads
+            error = ConnectionAbortedError  # The reply is large. Do not fetch it twice: the loop gets it too.
+        raise error
 
     def end_if_late(self) -> None:
         """Shut the socket down if a reply is overdue, which wakes the thread that waits for the reply.
@@ -118,8 +135,8 @@ class FastPath:
         self._calls_without = 0
         self._is_closed = False
 
-    def attempt(self, call: PendingCall) -> None:
-        """Try to send a ``NEW`` call and read its reply on the calling thread.
+    def attempt(self, call: PendingCall, wait_s: float | None = None) -> None:
+        """Try to send a ``NEW`` call and read its reply on the calling thread, waiting for at most ``wait_s``.
 
         If ``call.ending`` is still None afterwards, the call has to be passed to the client's event loop.
         """
@@ -137,7 +154,7 @@ class FastPath:
             return
         is_usable = False
         try:
-            is_usable = tracker.is_led_by(connection.leader) and self._exchange(connection, call)
+            is_usable = tracker.is_led_by(connection.leader) and self._exchange(connection, call, wait_s)
         finally:
             if is_usable:
                 self._free.append(connection)
@@ -146,7 +163,7 @@ class FastPath:
         if not is_usable:
             self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
 
-    def _exchange(self, connection: FastConnection, call: PendingCall) -> bool:
+    def _exchange(self, connection: FastConnection, call: PendingCall, wait_s: float | None) -> bool:
         """Send a call and read its reply. Return whether the connection can be used for the next call."""
         entry = self._tracker.number(call)
         if entry is None or len(entry.command) > _MAX_BYTES:
@@ -154,11 +171,11 @@ class FastPath:
         call.may_be_sent = not call.readonly
         may_park = call.flags & PARKS != 0
         try:
-            reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park)
+            reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park, wait_s=wait_s)
         except (OSError, ConcoordError, ValueError):  # The connection failed. The loop sends the call again.
             return False
-        if reply is None:
-            return may_park
+        if reply is None:  # A release often misses a short wait, and its late reply is small.
+            return may_park or (wait_s is not None and call.flags & GIVES_BACK != 0)
         if not isinstance(reply, Reply):
             call.may_be_sent = False
             return False

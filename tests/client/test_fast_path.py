@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import select
 import signal
 import socket
 import threading
@@ -64,7 +65,7 @@ def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     seen: list[int] = []
     exchange = FastConnection.exchange
 
-    def counted(path: FastConnection, entry: Entry, **how: bool) -> Reply | Busy | None:
+    def counted(path: FastConnection, entry: Entry, **how: Any) -> Reply | Busy | None:
         reply = exchange(path, entry, **how)
         seen.append(entry.seq)
         return reply
@@ -80,6 +81,42 @@ def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytes
     assert [here.client.call(calling(counter, "increment")) for _ in range(3)] == [1, 2, 3]
     assert here.client.call(calling(counter, "getvalue"), readonly=True) == 3
     assert len(seen) == 5
+
+
+def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
+    fast_path(here)
+    call = PendingCall(calling(here.create(Counter).object_id, "increment"))
+    until(lambda: here.client.tracker.newest is None)
+    with loop_held(here):
+        assert here.client.run_briefly(call, 1.0)
+    assert call.result() == 1
+
+
+def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(here: Members) -> None:
+    path, permits = fast_path(here), here.create(Semaphore, 0).object_id
+    for method, flags in (("release", RELEASE), ("acquire", ACQUIRE)) * 3:
+        call = PendingCall(calling(permits, method), flags=flags)
+        here.client.run_briefly(call, 0.0)
+        assert call.may_be_sent
+        assert call.wait(TEST_PATIENCE_S)
+        call.result()
+        until(lambda: not here.client._inbox)
+    assert path.descriptor() >= 0
+    call = PendingCall(calling(permits, "acquire"), flags=ACQUIRE)
+    assert not here.client.run_briefly(call, 0.05), "no permit is left"
+
+
+def test_a_brief_wait_gives_the_connection_up_in_the_middle_of_a_reply() -> None:
+    """Otherwise large replies, which the loop fetches too, could pile up behind a connection that is hardly read."""
+    here, there = socket.socketpair()
+    path = FastConnection.__new__(FastConnection)
+    path._sock, path._parser, path._readable = here, FrameParser(1 << 20), select.poll()
+    path._readable.register(here, select.POLLIN)
+    with here, there:
+        assert path.exchange(Entry(5, 7, (), b"command"), readonly=False, wait_s=0.001) is None
+        there.sendall(frame(encode(Reply(5, 7, Outcome.PLAIN, bytes(100))))[:50])
+        with pytest.raises(ConnectionAbortedError):
+            path.exchange(Entry(5, 8, (), b"command"), readonly=False, wait_s=0.1)
 
 
 def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members) -> None:
