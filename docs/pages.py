@@ -18,7 +18,7 @@ ALSO_PUBLIC = (
     *("testing.in_process.local", "testing.in_process.LocalEnsemble"),
     *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
     "protocol.reports.TimerFailure",
-    *("protocol.reports.ExecutorLoad", "protocol.reports.MethodTime"),
+    *("protocol.results.ExecutorLoad", "protocol.results.MethodTime"),
 )
 
 

@@ -43,7 +43,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Flush, Lookup, Quarantine
-from concoord_ray.protocol.reports import ExecutorLoad
+from concoord_ray.protocol.results import ExecutorLoad
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
 from concoord_ray.ray_private.trial import untested_release

@@ -124,3 +124,24 @@ def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTo
         f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large data "
         f"by reference, as a path or a key, or start the ensemble with a larger max_frame_bytes."
     )
+
+
+class MethodTime(msgspec.Struct, frozen=True):
+    """The time that one method has taken in an executor."""
+
+    #: "Class.method", or a description of other user code, such as a timer.
+    method: str
+    #: Its share of the period, from 0 to 1.
+    share: float
+    #: Its longest call in seconds, if a call was slower than ``slow_method_s``; else 0.
+    longest_s: float
+
+
+class ExecutorLoad(msgspec.Struct, frozen=True):
+    """How busy an executor has been in about the last half minute. It executes one call at a time."""
+
+    period_s: float = 0.0
+    #: The share of the period in which it had work, from 0 to 1.
+    busy: float = 0.0
+    #: The methods that took most of the period, the largest share first: at most five, each with 1 % or more.
+    methods: tuple[MethodTime, ...] = ()

@@ -22,8 +22,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
-from concoord_ray.protocol.reports import ExecutorLoad
-from concoord_ray.protocol.results import Divergence
+from concoord_ray.protocol.results import Divergence, ExecutorLoad
 
 _LATE_S = 10.0
 
@@ -200,6 +199,8 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, tag=41, tag_field=
     """Registry to every connection: the reports of all members that are connected to it."""
 
     members: tuple[MemberReport, ...]
+    #: Those of the members whose next report is overdue, although their connections are open.
+    late: tuple[Member, ...] = ()
 
     def registries(self) -> dict[int, tuple[Address, int]]:
         """Return the last known address and incarnation of each registry, by index."""

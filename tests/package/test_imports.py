@@ -41,7 +41,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "runtime",
     }
     of_members = ("cluster.monitoring", "logs", "paxos.acceptor", "paxos.leader", "roles.metrics", "roles.replica")
-    of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler")
+    of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers)}
 
 
