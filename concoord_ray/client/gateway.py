@@ -47,6 +47,8 @@ _POLL_INTERVAL_S = 0.02
 _UPDATE_INTERVAL_S = 1.0
 #: A mailbox is discarded when it has belonged to no connected client for this long.
 _ORPHANED_AFTER_S = 15.0
+#: The interval of the gateway's ticks while it has no request to the leader.
+_IDLE_TICK_S = 0.5
 #: An upper bound for the size of a key in a message.
 _KEY_BYTES = 64
 #: Time that an idle client stays connected.
@@ -194,6 +196,8 @@ class GatewayRole(LeaderClient):
             self._greeting = None
             self.has_retired.set()
         super().tick(now_s)
+        if not self._dying:
+            self.participant.tick_in(_IDLE_TICK_S)
 
     @override
     def ended(self, ending: Ending) -> None:

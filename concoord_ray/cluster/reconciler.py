@@ -4,6 +4,9 @@ The loop runs in a detached actor, one for each ensemble; calls never depend on 
 compare-and-set, before any actor is started or stopped for it. So the loop may die at any point: the next one reads the
 record and goes on. It forgets only how long members have been silent.
 
+While all is well the loop reads the registries' directory, which costs the members nothing. It asks the members through
+Ray as soon as one is missing or late there, and before it takes any step.
+
 Only this loop puts sizes into the log. Otherwise a resize could add members to the view while they are being stopped.
 """
 
@@ -26,6 +29,7 @@ import ray
 from concoord_ray.archive.standing import Standing
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, placement, records
+from concoord_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
 from concoord_ray.cluster.records import Phase, Plan
@@ -99,6 +103,7 @@ class Reconciler:
         self._realized_at_s = self._busy_until_s = 0.0
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
         self._failures = Failures()
+        self._watch: DirectoryWatch | None = None
         #: The number of nodes that the autoscaler was asked for, None before the first round.
         self._requested: int | None = None
 
@@ -133,7 +138,7 @@ class Reconciler:
             return
         if run.phase is Phase.STARTING:
             return
-        seen = self._observe(layout)
+        seen = self._observe_if_well(layout) or self._observe(layout)
         self._exporter.export(_measure(seen))
         if (step := placement.next_step(seen)) is not None:
             self._take(step, layout)
@@ -149,6 +154,19 @@ class Reconciler:
         if started is not None:
             self._realized, self._realized_at_s = layout, time.monotonic()
         return started
+
+    def _observe_if_well(self, layout: Layout) -> Observed | None:
+        """Return what the directory shows, if that is a leader, all members in time, and no step to take."""
+        self._watch = self._watch or DirectoryWatch(self._plan)
+        reports, now_s = self._watch.reports(layout), time.monotonic()
+        if len(reports) < len(layout.members(self._plan.config)) or now_s < self._busy_until_s:
+            return None
+        seen = Observed(self._plan.config, layout, actors.find_nodes(self._failures.avoided(now_s)), reports)
+        if seen.leader is None or placement.next_step(seen) is not None:
+            return None
+        self._failures.update(set(), now_s)
+        self._scan_at_s = now_s + _SCAN_AFTER_S
+        return seen
 
     def _observe(self, layout: Layout) -> Observed:
         plan = self._plan

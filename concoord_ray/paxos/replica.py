@@ -234,6 +234,19 @@ class Replica:
         # A leader is never behind: phase 1 has reported all slots that follow its log.
         return self._behind_at == self.learner.next_slot and not self.is_leader
 
+    def is_at_rest(self, now_s: float) -> bool:
+        """Return whether this replica leads without a slot in flight, or follows a leader that it hears."""
+        if self.is_ending or self.is_behind:
+            return False
+        if self.is_leader:
+            return self.leader.may_propose and self.leader.next_slot == self.learner.next_slot
+        return self.election.leader is not None and self.election.heard_lately(now_s)
+
+    @property
+    def due_at_s(self) -> float:
+        """When a replica at rest next needs a ``tick``: for its heartbeat, or to suspect the leader."""
+        return self._next_heartbeat_s if self.is_leader else self.election.deadline_s
+
     def set_members(self, acceptors: tuple[Member, ...], replicas: tuple[Member, ...]) -> None:
         """Record the acceptors and replicas that the registries list, whether or not they are in the view."""
         self.peers = tuple(replica for replica in replicas if replica.index != self.me.index)
@@ -351,7 +364,7 @@ class Replica:
             self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(member.index))
 
     def tick(self, now_s: float) -> None:
-        """Handle timeouts and periodic work. Call this at least ten times per heartbeat interval."""
+        """Handle timeouts and periodic work. Call this several times per heartbeat interval, or see ``due_at_s``."""
         if self.is_leader:
             self._lead(now_s)
         elif now_s >= self.election.deadline_s and self.truncation.applied_slot >= self.learner.first_slot:

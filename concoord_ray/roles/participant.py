@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import time
@@ -182,6 +183,8 @@ class Participant(LinksOwner):
         #: Time of each connected registry's last message.
         self._heard_at_s: dict[Member, float] = {}
         self._tick_interval_s = tick_interval_s
+        self._ticker: asyncio.TimerHandle | None = None
+        self._tick_at_s = -math.inf
         self._tasks: list[asyncio.Task[None]] = []
         #: The fault for which the role has left the ensemble, if any.
         self.fault: StorageError | None = None
@@ -205,15 +208,15 @@ class Participant(LinksOwner):
         """Start to listen, to find the registries, and to tick."""
         if self._host is not None:
             self._address = await self.links.listen(self._host.host)
-        loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._keep_registries())]
+        self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
         if self._tick_interval_s is not None:
-            self._tasks.append(loop.create_task(self._keep_ticking(self._tick_interval_s)))
-        for task in self._tasks:
-            self.fail_stop.watch(task)
+            self._set_ticker(self._tick_interval_s)
 
     async def stop(self) -> None:
         """Stop ticking and close every connection."""
+        if self._ticker is not None:
+            self._ticker.cancel()
+            self._ticker = None
         for task in self._tasks:
             task.cancel()
         ending = [task for task in self._tasks if task is not asyncio.current_task()]
@@ -241,6 +244,16 @@ class Participant(LinksOwner):
             logger.exception("%s did not shut down cleanly", self.me)
         await asyncio.sleep(self.boot.config.disk_retry_s)
         exit_broken(self.me, error)
+
+    def tick_in(self, delay_s: float) -> None:
+        """Move the next tick to this many seconds from now, unless it is overdue. Later ticks are as usual again."""
+        if self._ticker is not None and not self.was_away(time.monotonic()):
+            self._ticker.cancel()
+            self._set_ticker(delay_s)
+
+    def was_away(self, now_s: float) -> bool:
+        """Return whether the next tick is long overdue, because the process was paused or the machine is busy."""
+        return now_s - self._tick_at_s > (AWAY_TICKS - 1) * (self._tick_interval_s or 0.0)
 
     def own_report(self) -> MemberReport:
         """Return this member's current report."""
@@ -398,16 +411,18 @@ class Participant(LinksOwner):
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
         self.learn(self.me, Directory(gateways))
 
-    async def _keep_ticking(self, interval_s: float) -> None:
-        ticked_at_s = time.monotonic()
-        while True:
-            await asyncio.sleep(interval_s)
-            if time.monotonic() - ticked_at_s > AWAY_TICKS * interval_s:
-                # The process was paused, or the machine is busy. Receive what is in the sockets before anyone is
-                # suspected of silence.
-                await asyncio.sleep(interval_s / 4)
-            ticked_at_s = time.monotonic()
-            self.fail_stop.step(self._owner.tick, ticked_at_s)
+    def _set_ticker(self, delay_s: float) -> None:
+        self._tick_at_s = time.monotonic() + delay_s
+        self._ticker = asyncio.get_running_loop().call_later(delay_s, self.fail_stop.step, self._tick)
+
+    def _tick(self, has_received: bool = False) -> None:
+        interval_s, now_s = self._tick_interval_s, time.monotonic()
+        assert interval_s is not None
+        if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
+            self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, self._tick, True)
+        else:
+            self._set_ticker(interval_s)
+            self._owner.tick(now_s)
 
 
 def exit_broken(member: Member, error: BaseException) -> NoReturn:

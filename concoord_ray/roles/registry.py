@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 
 #: How often the directory is pushed even if it has not changed, as a sign of life.
 _PUSH_INTERVAL_S = 1.0
+#: A member is listed as late when it has not reported for this long.
+_LATE_AFTER_S = 1.0
 #: How often to check whether Ray has started another registry with this index.
 _ASK_INTERVAL_S = 5.0
 
@@ -104,7 +106,9 @@ class RegistryRole(ParticipantOwner):
             self._push_soon()
 
     def _directory(self) -> Directory:
-        return Directory(tuple(self._members.values()))
+        since_s = time.monotonic() - _LATE_AFTER_S
+        late = (self._members[key].member for key, heard_at_s in self._heard_at_s.items() if heard_at_s < since_s)
+        return Directory(tuple(self._members.values()), tuple(each for each in late if each != self.participant.me))
 
     def _push_soon(self) -> None:
         """Push the directory at the end of the event loop's turn, so that a burst of reports causes only one push."""

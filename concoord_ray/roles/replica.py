@@ -42,7 +42,6 @@ from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.participant import (
-    AWAY_TICKS,
     FailStop,
     Participant,
     ParticipantOwner,
@@ -58,6 +57,10 @@ from concoord_ray.serving.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSc
 logger = logging.getLogger(__name__)
 
 TICK_INTERVAL_S = 0.02
+#: A replica that has had work ticks at that interval for at least this long. At rest it ticks only when something is
+#: due, but at least once in ``_LONGEST_REST_S``.
+_AWAKE_S = 1.0
+_LONGEST_REST_S = 0.5
 #: The resolution of the event loop's timers.
 _LEAST_WAIT_S = 0.001
 #: At an orderly stop, how long a replica waits until it has executed the last acknowledged slot.
@@ -85,7 +88,8 @@ class ReplicaRole(ParticipantOwner):
         self._is_alarm_next = False
         self._alarm: asyncio.TimerHandle | None = None
         self._held: list[Decided] = []
-        self._ticked_at_s = 0.0
+        self._is_resting = False
+        self._awake_until_s = 0.0
         self._is_taking_snapshot = False
         #: Whether the ensemble is being stopped, so that clients' messages are ignored and no replies are sent.
         self._is_ending = False
@@ -135,6 +139,7 @@ class ReplicaRole(ParticipantOwner):
         """Return a snapshot that has the effects of every slot below ``applied_slot``; wait until there is one."""
         asked: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self._snapshot_requests.append((applied_slot, asked))
+        self.participant.fail_stop.step(self._wake)
         self.participant.fail_stop.step(self._take_snapshot)
         return await asyncio.to_thread(bytes, await asked)
 
@@ -166,6 +171,7 @@ class ReplicaRole(ParticipantOwner):
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         store.schedule.want(slot := service.applied_slot)
+        self.participant.fail_stop.step(self._wake)
         while not store.has(slot):
             if store.fault or service.state.trials.failure or service.state.is_wrong or self.participant.fault:
                 return
@@ -173,6 +179,7 @@ class ReplicaRole(ParticipantOwner):
 
     def hand_over(self, index: int) -> bool:
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
+        self.participant.fail_stop.step(self._wake)
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
         self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
@@ -246,7 +253,7 @@ class ReplicaRole(ParticipantOwner):
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._service.disconnected(member, now_s)
-            if not self._is_displaced and now_s - self._ticked_at_s <= AWAY_TICKS * TICK_INTERVAL_S:
+            if not self._is_displaced and not self.participant.was_away(now_s):
                 self._service.tick(now_s)
             self._perform()
 
@@ -259,7 +266,7 @@ class ReplicaRole(ParticipantOwner):
     @override
     def tick(self, now_s: float) -> None:
         self._watch()
-        self._ticked_at_s = now_s
+        self._is_resting = False
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             return
@@ -282,6 +289,23 @@ class ReplicaRole(ParticipantOwner):
             self._archiver.tick(now_s)
         self._snapshot_store.tick(now_s)
         self._take_snapshot()
+        self._rest(service, supervisor, now_s)
+
+    def _rest(self, service: Service, supervisor: Supervisor, now_s: float) -> None:
+        """Skip the ticks at which nothing would be due. Waking up is most of what an idle replica costs."""
+        may_rest = now_s >= self._awake_until_s and supervisor.is_idle and service.is_at_rest(now_s)
+        self._is_resting = may_rest and not self._is_displaced
+        if self._is_resting:
+            rest_s = min(service.rest_s(now_s) + 2 * _LEAST_WAIT_S, _LONGEST_REST_S)  # Timers may be a little early.
+            self.participant.tick_in(max(rest_s, TICK_INTERVAL_S))
+
+    def _wake(self) -> None:
+        """Tick at the usual interval again, if this replica is resting."""
+        if self._is_resting and self._supervisor is not None:
+            now_s = time.monotonic()
+            self._is_resting, self._awake_until_s = False, now_s + _AWAKE_S
+            self._supervisor.tick(now_s)  # Or the next tick would count the rest as time of the method that runs then.
+            self.participant.tick_in(TICK_INTERVAL_S / 2)
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -351,6 +375,8 @@ class ReplicaRole(ParticipantOwner):
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             return
+        if self._is_resting and not service.is_at_rest(time.monotonic()):
+            self._wake()
         replica = service.replica
         decisions: Sequence[Decided] = ()
         if replica.outputs.send or replica.outputs.decisions:

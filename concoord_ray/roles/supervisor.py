@@ -237,6 +237,11 @@ class Supervisor:
 
     # Called by the role.
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no process runs anything that ``tick`` has to watch."""
+        return self._pending is None and self._snapshots.taken is None and self._reloading is None
+
     def execute(self, decisions: Sequence[Decided], reads: list[Reading]) -> None:
         """Execute the next decided slots, then reads."""
         for decided in decisions:

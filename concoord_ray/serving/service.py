@@ -471,6 +471,19 @@ class Service:
             return None
         return (deadline_ns - self.now_ns(now_s)) / 1e9
 
+    def is_at_rest(self, now_s: float) -> bool:
+        """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
+        has_work = self._backlog.waiting or self.readings.unanswered or self.state.wants_snapshot or self.state.is_wrong
+        return not has_work and self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
+
+    def rest_s(self, now_s: float) -> float:
+        """Return the seconds for which a replica that is at rest, and stays so, needs no ``tick``."""
+        rest_s = self.replica.due_at_s - now_s
+        if self._standing[0] and self._leases:
+            rest_s = min(rest_s, self._leases_hold_until_s - now_s)
+        deadline_in_s = self.next_deadline_in_s(now_s)
+        return rest_s if deadline_in_s is None else min(rest_s, deadline_in_s)
+
     def end(self, now_s: float) -> None:
         """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
         self.replica.is_ending = True

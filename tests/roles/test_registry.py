@@ -128,6 +128,22 @@ def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.Mon
     run(test)
 
 
+def test_the_directory_names_a_silent_member_as_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(ray: Ray) -> None:
+        registry, acceptor = await a_registry(ray), await an_acceptor(ray)
+        member = acceptor.participant
+        await until(lambda: member.listed.find(Role.ACCEPTOR, 0) is not None)
+        with monkeypatch.context() as patched:
+            silence(acceptor, patched)
+            await until(lambda: member.listed.late == (member.me,))
+        await until(lambda: bool(member.listed.members) and not member.listed.late)
+        await acceptor.stop()
+        await registry.stop()
+
+    monkeypatch.setattr(registry_module, "_LATE_AFTER_S", 0.1)
+    run(test)
+
+
 def test_a_member_leaves_a_silent_registry_for_its_successor(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(ray: Ray) -> None:
         first = await a_registry(ray)

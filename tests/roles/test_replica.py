@@ -54,6 +54,8 @@ class FakeSupervisor:
     """Stands for the supervisor, and executes nothing."""
 
     slow_log = SlowLog(Config().slow_method_s)
+    is_idle = True
+    fault = stuck_slot = None
 
     def execute(self, *_: object) -> None: ...
 

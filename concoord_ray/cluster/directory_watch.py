@@ -1,0 +1,73 @@
+"""Read the members' reports without asking the members.
+
+A Ray call to each member every second would cost as much CPU as all else that an idle ensemble does, and would fill
+Ray's traces. The registries push the same reports anyway, at most two seconds old.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from typing_extensions import override
+
+from concoord_ray.cluster.actors import Key, RayDiscovery
+from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.records import Plan
+from concoord_ray.net.sockets import new_event_loop
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.roles.directory import Directory, MemberReport
+from concoord_ray.roles.participant import Participant, ParticipantOwner, exit_broken
+from concoord_ray.roles.wire import WireMessage
+
+
+class DirectoryWatch(ParticipantOwner):
+    """Stays connected to the registries of a run, on a thread of its own, until the process ends."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._config = plan.config
+        boot = plan.boot(Role.CLIENT, 0)
+        self._participant = Participant(boot, None, RayDiscovery(boot), self)
+        threading.Thread(target=self._run, name="concoord-directory", daemon=True).start()
+
+    def reports(self, layout: Layout) -> dict[Key, MemberReport]:
+        """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
+        listed, members = self._participant.listed, layout.members(self._config)
+        return {
+            (each.member.role, each.member.index): each
+            for each in listed.members
+            if (each.member.role, each.member.index) in members
+            and each.node_id == layout.nodes[each.member.index]
+            and each.member not in listed.late
+        }
+
+    def _run(self) -> None:
+        loop = new_event_loop()
+        asyncio.set_event_loop(loop)
+        loop.run_until_complete(self._participant.start())
+        loop.run_forever()
+
+    @override
+    def broken(self, error: BaseException) -> None:
+        exit_broken(self._participant.me, error)
+
+    @override
+    def report(self, report: MemberReport) -> MemberReport:
+        return report
+
+    # The participant keeps the directory, and nothing else is of interest here.
+
+    @override
+    def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
+
+    @override
+    def connected(self, member: Member) -> None: ...
+
+    @override
+    def disconnected(self, member: Member) -> None: ...
+
+    @override
+    def directory_changed(self, directory: Directory) -> None: ...
+
+    @override
+    def tick(self, now_s: float) -> None: ...
