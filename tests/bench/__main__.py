@@ -32,6 +32,7 @@ import concoord_ray as concoord
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
 from tests.bench.refs import remote_calls
+from tests.bench.rest import at_rest
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
 _PROCESSES = 8
@@ -332,9 +333,14 @@ def main() -> None:
     parser.add_argument("--failovers", type=int, default=15, help="how many leaders to kill (default %(default)s)")
     parser.add_argument("--into", type=Path, default=Path(), help="the directory for bench.json and bench.svg")
     parser.add_argument("--quick", action="store_true", help="only calls next to bare actors, in three rounds")
+    parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
     options = parser.parse_args()
     rounds = 3 if options.quick else options.rounds
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
+    if options.refs:
+        with _ensemble("bench"):
+            _print([*at_rest("bench"), *remote_calls("bench", rounds)])
+        return
     data = Path(tempfile.mkdtemp(prefix="bench-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     disk = Path(tempfile.mkdtemp(prefix="bench-"))
     by_clients: dict[str, dict[int, float]] = {}
@@ -344,6 +350,7 @@ def main() -> None:
             notes.append(_memory())  # At rest: later it has room for all that was measured.
             found, alone = _calls(rounds, by_clients)
             if not options.quick:
+                found += at_rest("bench")
                 found += _next_to_others(rounds, data, is_durable=False)
                 failovers = sorted(_fail_over(ensemble) for _ in range(options.failovers))
                 middle, longest = statistics.median(failovers) * 1e3, failovers[-1] * 1e3
@@ -375,6 +382,9 @@ def main() -> None:
 def _print(found: list[Row]) -> None:
     print(f"{'':42} {'p50':>10} {'p99':>10} {'calls/s':>9}  ratio (lowest to highest), target")
     for row in found:
+        if not row.counterpart:
+            print(f"{row.measure:75} {row.ratio:g}, at most {row.target:g}{'' if row.is_met else ': missed'}")
+            continue
         print(f"{row.measure:42} {row.p50_us:7.0f} us {row.p99_us:7.0f} us {row.per_s:9.0f}  ", end="")
         if row.measure.startswith(row.counterpart):
             print("1")

@@ -6,6 +6,7 @@ import statistics
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 
@@ -49,6 +50,12 @@ class Row(msgspec.Struct, kw_only=True):
     #: What the ratio should be: at most this, or at least, for throughputs. 0 if there is no target.
     target: float = 0.0
     is_throughput: bool = False
+
+    @classmethod
+    def of_count(cls, measure: str, count: int, target: int) -> Row:
+        """Return a row that has a count in place of the ratio, and neither times nor a counterpart."""
+        ratios: dict[str, Any] = dict.fromkeys(("ratio", "ratio_from", "ratio_to"), count)
+        return cls(measure=measure, counterpart="", p50_us=0, p99_us=0, per_s=0, target=target, **ratios)
 
     @property
     def is_met(self) -> bool:

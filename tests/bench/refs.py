@@ -15,6 +15,10 @@ from tests.bench.measure import Row, Samples, latencies, rows
 
 _CONTENDERS = 6
 _TASKS = 200
+#: The aim is 7, which allows 65 ms of CPU time where a first call was measured at 150. Importing some 80 modules takes
+#: 85 of those, and none of them more than 8. A new Ray worker is 1,600 allocations away from its first full garbage
+#: collection, which takes 30 whatever is imported. Finding the registry and the gateway, and connecting, take 35.
+_FIRST_CALL_TARGET = 15.0
 
 
 def _bare_actor() -> Any:
@@ -79,10 +83,10 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
         by_refs: partial(contend, _by_refs, semaphore),
         directly: partial(contend, _directly, semaphore),
     }
-    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.8, directly: 0.6})
+    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.1, directly: 0.6})
     base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
     ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
-    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.8})
+    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})
 
 
 def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
@@ -104,7 +108,7 @@ def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
             ray.get(fresh.call.remote(handle))
             samples[name].rounds.append([time.perf_counter() - began_s])
             ray.kill(fresh)
-    return rows(samples, base, {ours: 17.0})
+    return rows(samples, base, {ours: _FIRST_CALL_TARGET})
 
 
 def remote_calls(ensemble: str, rounds: int) -> list[Row]:
