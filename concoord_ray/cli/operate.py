@@ -196,8 +196,8 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait-ready",
         action="store_true",
-        help="wait until the ensemble runs at full strength, and is as well spread as the cluster allows; exit with 1 "
-        "if it is not in time",
+        help="wait until the ensemble runs at full strength, every replica has caught up, and the members are as well "
+        "spread as the cluster allows; exit with 1 if it is not in time",
     )
     parser.add_argument(
         "--tolerate",

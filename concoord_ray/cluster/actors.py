@@ -365,9 +365,11 @@ class RoleActor:
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
-        from concoord_ray.cluster.monitoring import EventRecorder  # noqa: PLC0415
+        from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
+        from concoord_ray.roles.precedence import claim_precedence  # noqa: PLC0415
 
+        claim_precedence()
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
@@ -390,6 +392,7 @@ class RoleActor:
         self._has_started = asyncio.Event()
         self._fault = ""
         self._boot, self._host = decoded, host
+        self._reporting = asyncio.get_running_loop().create_task(report_starvation(decoded, host.node_id))
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
         if revive is not None and not host.is_restarted:  # If a trial ends the process, it does so only once.

@@ -58,6 +58,7 @@ from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import EventKind, log_event
+from concoord_ray.roles.precedence import claim_precedence
 
 logger = logging.getLogger(__name__)
 
@@ -425,6 +426,7 @@ class LiaisonActor:
     """The Ray actor around ``Liaison``."""
 
     def __init__(self, boot: bytes) -> None:
+        claim_precedence()
         plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"liaison of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()

@@ -53,6 +53,8 @@ from concoord_ray.roles.slow_log import ADVICE
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.1
+#: How long the status waits for the members' answers while some are starved of CPU.
+_STARVED_TIMEOUT_S = 10.0
 #: The shortest prefix of a node's id that is accepted as a name for the node.
 _LEAST_ID = 4
 #: How long a start waits for room on a node, before it tries another.
@@ -582,7 +584,7 @@ class EnsembleStatus:
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
     #: They also name the objects and methods in which the replicas have lately differed, and jumps of the clock.
-    #: The last ones say what does not work with this version of Ray.
+    #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
     load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
@@ -594,7 +596,7 @@ class EnsembleStatus:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the ensemble is healthy, at full strength, and as well spread as the cluster allows."""
+        """Whether the ensemble is healthy, at full strength, caught up, and as well spread as the cluster allows."""
         return self.is_healthy and not self.warnings
 
     @property
@@ -610,16 +612,22 @@ class EnsembleStatus:
 
 
 def gather_status(plan: Plan) -> EnsembleStatus:
-    """Ask all members at once, and return what they report; wait about a second for those that do not answer."""
-    gateways, layout = actors.gateways_of(plan), records.find_layout(plan)
-    reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways])
-    own = _status_of(plan, Observed(plan.config, layout, actors.find_nodes(), reports), faults, gateways)
+    """Ask all members at once, and return what they report; wait about a second for those that do not answer.
+
+    While members are starved of CPU the wait is longer, or they would seem dead.
+    """
+    gateways, layout, nodes = actors.gateways_of(plan), records.find_layout(plan), actors.find_nodes()
     run = records.find_run(plan)
+    starved = [] if run is None else _starvation_notes(run, nodes)
+    timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
+    reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
+    own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
+    run = records.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
     elif run is not None and run.hindrance and run.waits_for is not Reason.WRITER:  # That has its own note.
         own = dataclasses.replace(own, notes=(*own.notes, run.hindrance))
-    return dataclasses.replace(own, notes=(*own.notes, *notes_on_ray()))
+    return dataclasses.replace(own, notes=(*own.notes, *starved, *notes_on_ray()))
 
 
 def notes_on_ray() -> list[str]:
@@ -628,6 +636,25 @@ def notes_on_ray() -> list[str]:
     In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
     """
     return [*untested_release(), *records.find_losses()]
+
+
+def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
+    """Return a note for each live node on which members are starved of CPU, with the remedy."""
+    layout, names = run.layout or Layout.first(run.plan.config), dict[records.Starved, list[str]]()
+    for role, index, starved in sorted(run.starved, key=lambda each: each[:2]):
+        is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
+        if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
+            names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")
+    notes = []
+    for starved, members in names.items():
+        remedy = "Run less on that node, or choose other nodes with label_selector."
+        if starved.niceness > 0:
+            remedy = (
+                f"They run at niceness {starved.niceness}, and may not change that. Set RAY_worker_niceness=0 where "
+                f"Ray starts, or in the env_vars of concoord.init(runtime_env=...)."
+            )
+        notes.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
+    return notes
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:

@@ -1,9 +1,10 @@
-"""Export a member's metrics through ``ray.util.metrics``, and keep its events in the ensemble's record."""
+"""Export a member's metrics through ``ray.util.metrics``, and keep its events and starvation in the run's record."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import sys
 import threading
@@ -16,8 +17,10 @@ from ray.util.metrics import Counter, Gauge, Histogram
 from typing_extensions import override
 
 from concoord_ray.cluster import records
-from concoord_ray.cluster.records import LoggedEvent, Plan
+from concoord_ray.cluster.records import LoggedEvent, Plan, Starved
+from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import Meter, Metric, event_logger
+from concoord_ray.roles.precedence import CpuWaits
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +31,8 @@ _SAMPLE_SIZE = 32
 _ALMOST_ZERO = sys.float_info.min
 _MAX_UNSAVED_EVENTS = 1000
 _MAX_EVENT_CHARACTERS = 300
+#: The period over which a member judges whether it is starved of CPU.
+_STARVATION_PERIOD_S = 5.0
 
 
 class Exporter:
@@ -105,3 +110,24 @@ class EventRecorder(logging.Handler):
                 self._unsaved.extend(events)
                 self._has_events.set()
             time.sleep(_INTERVAL_S)
+
+
+async def report_starvation(boot: Boot, node_id: str) -> None:
+    """Keep the run's record up to date on whether this event loop is starved of CPU.
+
+    The member cannot say that in its report, because a starved member does not answer in time.
+    """
+    before, recorded = CpuWaits.measure(), None
+    while True:
+        await asyncio.sleep(_STARVATION_PERIOD_S)
+        waits = CpuWaits.measure()
+        is_starved, before = waits.is_starved_since(before), waits
+        if is_starved is recorded:  # The first result is always recorded: an earlier process may have left its own.
+            continue
+        starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
+        try:
+            await asyncio.to_thread(records.set_starved, Plan.of(boot), boot.role, boot.index, starved)
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.info("cannot record whether this member is starved (%s); trying again", error)
+        else:
+            recorded = is_starved

@@ -509,6 +509,7 @@ def warnings_of(seen: Observed) -> Iterator[str]:
             yield f"members {index} have to leave node {layout.nodes[index]:.8}."
         elif absent := [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]:
             yield f"not at full strength without {', '.join(absent)}."
+    yield from _catching_up(seen)
     for report in seen.reports.values():
         if report.data_fault:
             member = f"{report.member.role} {report.member.index}"
@@ -521,6 +522,18 @@ def warnings_of(seen: Observed) -> Iterator[str]:
         yield f"it tolerates {now} node failures, and this cluster would allow {possible}."
     elif best != layout:
         yield "the cluster has better nodes for some members."
+
+
+def _catching_up(seen: Observed) -> Iterator[str]:
+    """Yield a warning for each replica that lags.
+
+    The leader judges that, because the reports are from different moments, and under load their slots always differ.
+    """
+    if seen.leader is not None:
+        leader = seen.replicas[seen.leader]
+        for index in leader.lagging:
+            if seen.serves(Role.REPLICA, index) and (slot := seen.replicas[index].applied_slot) < leader.decided_slot:
+                yield f"replica {index} is catching up: it is at slot {slot:,} of {leader.decided_slot:,}."
 
 
 def notes_of(seen: Observed) -> Iterator[str]:

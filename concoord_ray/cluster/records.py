@@ -165,6 +165,13 @@ class LoggedEvent(msgspec.Struct, frozen=True, order=True):
     text: str
 
 
+class Starved(msgspec.Struct, frozen=True):
+    """Where, and at which niceness, a member is starved of CPU."""
+
+    node_id: str
+    niceness: int
+
+
 class Run(msgspec.Struct, frozen=True):
     """Everything that the GCS stores about a run."""
 
@@ -177,6 +184,8 @@ class Run(msgspec.Struct, frozen=True):
     view: View | None = None
     #: The latest events, newest first.
     events: tuple[LoggedEvent, ...] = ()
+    #: The members and gateways that are starved of CPU, or were when they ended; by role and index.
+    starved: tuple[tuple[Role, int, Starved], ...] = ()
     #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
     #: can only release its archive.
     has_ended: bool = False
@@ -486,6 +495,16 @@ def find_events(name: str) -> tuple[LoggedEvent, ...]:
     """Return the latest events of the name's current run, newest first."""
     run = find_record(name).run
     return () if run is None else run.events
+
+
+def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> None:
+    """Record that a member is starved of CPU, or with None that it is not. Safe to repeat."""
+
+    def changed(run: Run) -> Run:
+        others = tuple(each for each in run.starved if each[:2] != (role, index))
+        return msgspec.structs.replace(run, starved=others if starved is None else (*others, (role, index, starved)))
+
+    _update(plan, changed)
 
 
 def plan_names() -> list[str]:

@@ -14,6 +14,8 @@ ballots tell apart two replicas that both believe that they lead.
   itself. Followers forward no calls, so these clients would otherwise get no service.
 - Phase 1 may take long if the acceptors have many values to report. So a scout starts to send heartbeats as soon as a
   majority has promised its ballot, since no other replica can decide anything from then on.
+- If a leader is replaced while it is not steady, as on nodes that are starved of CPU, the next one may be no better. So
+  each such election doubles the timeout (``Patience``). It is back to normal as soon as a leader is steady.
 """
 
 from __future__ import annotations
@@ -130,6 +132,47 @@ class QuorumCheck:
 
 #: ``heard_lately`` is true for this many heartbeat intervals after a heartbeat from the leader.
 _LATELY_STEPS = 3
+#: The election timeout grows to at most this multiple. By default a leader that hangs is then still replaced before
+#: calls raise QuorumLost.
+_MOST_PATIENCE = 4
+#: A longer timeout is halved after this many ordinary ones without an election, since by then an election may help.
+_PATIENCE_LASTS = 40
+
+
+class Patience:
+    """The election timeout, which grows while elections do not help.
+
+    A leader is **steady** once its signs of life have come without a gap for an ordinary timeout. A leader that was
+    steady until it fell silent has simply failed, and the election after it changes nothing here.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.timeout_s = self._ordinary_s = config.election_timeout_s
+        self._gap_s = _LATELY_STEPS * config.heartbeat_interval_s
+        #: The ballot of the last sign of life. None if the next election has another reason than the leader's silence.
+        self._ballot: Ballot | None = None
+        #: The first and the last sign of life since the last gap.
+        self._first_s = self._last_s = self._changed_at_s = -math.inf
+
+    def heard(self, ballot: Ballot, now_s: float) -> None:
+        """Record a sign of life of this ballot's leader: a heartbeat, or on the leader itself a majority's answer."""
+        if self._ballot not in (None, ballot) and not self._is_steady:
+            self.timeout_s, self._changed_at_s = min(2 * self.timeout_s, _MOST_PATIENCE * self._ordinary_s), now_s
+        if ballot != self._ballot or now_s - self._last_s > self._gap_s:
+            self._first_s = now_s
+        self._ballot, self._last_s = ballot, now_s
+        if self._is_steady:
+            self.timeout_s = self._ordinary_s
+        elif now_s - self._changed_at_s >= _PATIENCE_LASTS * self._ordinary_s:
+            self.timeout_s, self._changed_at_s = max(self.timeout_s / 2, self._ordinary_s), now_s
+
+    def expect_election(self) -> None:
+        """Do not count the next election: the leader's connection has closed, or its view has ended."""
+        self._ballot = None
+
+    @property
+    def _is_steady(self) -> bool:
+        return self._last_s - self._first_s >= self._ordinary_s
 
 
 class Standing(Enum):
@@ -166,18 +209,18 @@ class LeaderElection:
         self.scout_at_s = now_s
         #: Whether this replica must not lead, because its state is known to be wrong.
         self.is_barred = False
+        self.patience = Patience(config)
         self._is_in_line = False
         self._is_new = True
         self._first_probe = _Probe(-math.inf, BOTTOM, 0)
         self._me = me
-        self._timeout_s = config.election_timeout_s
         self._line_step_s = config.heartbeat_interval_s
         self._rng = rng
 
     def wait(self, now_s: float) -> None:
         """Postpone this replica's next candidacy by a randomised election timeout, so that another replica can lead."""
         self._is_in_line = False
-        self.deadline_s = now_s + self._timeout_s * (1 + self._rng.random())
+        self.deadline_s = now_s + self.patience.timeout_s * (1 + self._rng.random())
 
     def schedule_candidacy(self, now_s: float, replicas: int, behind: int) -> None:
         """Schedule this replica's candidacy, staggered so that the replicas try one after another.
@@ -227,10 +270,10 @@ class LeaderElection:
         """
         if self.standing is not Standing.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
             return False
-        first = self._first_probe
-        if first.ballot != self.leader_ballot or now_s - first.at_s > 3 * self._timeout_s:
+        first, timeout_s = self._first_probe, self.patience.timeout_s
+        if first.ballot != self.leader_ballot or now_s - first.at_s > 3 * timeout_s:
             first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)
-        return now_s - first.at_s >= self._timeout_s / 2 and applied_slot >= first.next_slot
+        return now_s - first.at_s >= timeout_s / 2 and applied_slot >= first.next_slot
 
     def saw(self, ballot: Ballot) -> None:
         """Remember a ballot that an acceptor has promised."""

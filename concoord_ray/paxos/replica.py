@@ -215,9 +215,25 @@ class Replica:
         """The slot below which everything must be applied before a read that arrives now is served."""
         return max(self.leader.adopted_below, self.learner.next_slot)
 
+    @property
+    def lagging(self) -> tuple[int, ...]:
+        """On the leader, the indices of the view's replicas that have not caught up; otherwise empty.
+
+        Each must have executed what earlier leaders have decided, and a follower must also keep up with this leader.
+        """
+        truncation, view = self.truncation, self.view
+
+        def lags(index: int) -> bool:
+            if index == self.me.index:
+                return truncation.applied_slot < self.leader.adopted_below
+            progress = truncation.progress_of(index) if truncation.has_caught_up(index, view) else None
+            return progress is None or progress.applied_slot < self.leader.adopted_below
+
+        return tuple(filter(lags, view.replicas)) if self.is_leader else ()
+
     def has_quorum(self, now_s: float) -> bool:
         """Return whether a majority of acceptors has answered within the last election timeout."""
-        return now_s - self.majority_heard_at_s <= self._config.election_timeout_s
+        return now_s - self.majority_heard_at_s <= self.election.patience.timeout_s
 
     def propose(self, value: bytes, now_s: float) -> int:
         """Propose a value for the next slot, and return the slot. Call this only on the leader."""
@@ -361,6 +377,7 @@ class Replica:
             self._quorum_check.ask_spared()
         self._log_repair.forget()
         if member == self.election.leader:
+            self.election.patience.expect_election()
             self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(member.index))
 
     def tick(self, now_s: float) -> None:
@@ -399,6 +416,7 @@ class Replica:
         if self.is_leader or message.ballot != self.election.leader_ballot or self.election.leader is None:
             self._step_down(source, message.ballot, now_s)
         self.election.heard_at_s = now_s
+        self.election.patience.heard(message.ballot, now_s)
         self.election.wait(now_s)
         self.outputs.send.append(Send((source,), self.truncation.own_progress(self.view.epoch)))
         # The leader sends decisions before the heartbeat that counts them, so missing ones are not just late.
@@ -483,6 +501,7 @@ class Replica:
             self._preempted(message.promised, now_s)
 
     def _lead(self, now_s: float) -> None:
+        self.election.patience.heard(self.leader.ballot, self.majority_heard_at_s)
         if not self.has_quorum(now_s):
             self._step_down(None, self.leader.ballot, now_s)
             return
@@ -532,6 +551,7 @@ class Replica:
             self._log_repair.tell_gathered(self.peers, self.view.epoch)
         self._step_down(None if was_leading else self.election.leader, BOTTOM, now_s)
         self.election.leader_ballot = BOTTOM
+        self.election.patience.expect_election()
         self.view = view
         self.is_ending |= view.is_last
         self.leader = self._leader_of(view)

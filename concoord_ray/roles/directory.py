@@ -161,7 +161,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     applied_slot: int = 0
     #: Replicas: the user code that has been executing for longer than a moment, as "object.method"; else empty.
     executing: str = ""
-    #: Replicas: the slot that their executor has not got past for an election timeout, else None.
+    #: Replicas: the slot that their executor has not got past for an election timeout, unless it is starting.
     stuck_slot: int | None = None
     #: Replicas: how busy their executor is. Reports to the registries leave this field empty.
     load: ExecutorLoad | None = None
@@ -187,6 +187,9 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     divergences: tuple[Divergence, ...] = ()
     #: Replicas: the last jumps of wall time that they have seen as the leader, within the last day; as texts.
     clock_jumps: tuple[str, ...] = ()
+    #: The leader: the indices of the replicas that have not caught up, its own too, and the length of the decided log.
+    lagging: tuple[int, ...] = ()
+    decided_slot: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -25,6 +25,7 @@ from concoord_ray.protocol.jobs import READ_BYTES, Execute, ExecutorRequest, Exe
 from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.memory import MemoryUse, memory_use
+from concoord_ray.roles.precedence import make_expendable
 
 #: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
@@ -74,6 +75,7 @@ class ExecutorLink:
         )
         self._other_end.close()
         self.pid = self._spawned.pid
+        make_expendable(self.pid)
         assert self._spawned.stdin is not None
         self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config)))
 

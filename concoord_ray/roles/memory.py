@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 #: User code that has allocated less memory than this is never stopped.
@@ -115,6 +116,17 @@ def left_bytes() -> int:
     if free_bytes >= 0:
         threshold_bytes = max(threshold_bytes, total_bytes - free_bytes)
     return threshold_bytes - used_bytes
+
+
+def limit_bytes() -> int:
+    """Return the memory at which the kernel kills: that of the machine, or the lowest limit of our control groups."""
+    limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
+    for own in map(PurePosixPath, re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))):
+        for group in (own, *own.parents):
+            files = (Path(_CGROUP, each[0]) for each in _CGROUP_FILES)
+            found = (_read(str(path)) for file in files if (path := file.parent / group / file.name).exists())
+            limits += [int(limit) for limit in found if limit.strip() != "max"]
+    return min(limits)
 
 
 def _read(path: str) -> str:

@@ -323,7 +323,7 @@ class ReplicaRole(ParticipantOwner):
             is_leader=service.replica.is_leader,
             applied_slot=service.applied_slot,
             executing="" if self._supervisor is None else self._supervisor.executing,
-            stuck_slot=service.stall.slot,
+            stuck_slot=None if self._supervisor is None or self._supervisor.is_starting else service.stall.slot,
             load=None if self._supervisor is None else self._supervisor.slow_log.load(),
             durable_slot=service.replica.truncation.durable_slot,
             stopped=str(service.state.verdicts.fault or ""),
@@ -335,6 +335,8 @@ class ReplicaRole(ParticipantOwner):
             archive=None if self._archiver is None else self._archiver.report,
             divergences=tuple(service.state.divergences),
             clock_jumps=self._monitor.clock_jumps,
+            lagging=service.replica.lagging,
+            decided_slot=service.replica.read_barrier,
         )
 
     def _aim(self, view: View) -> None:

@@ -224,6 +224,8 @@ class Supervisor:
     def _spawn(self) -> None:
         self._first = self._executor = ExecutorLink(self._receiver)
         self._executor.spawn(self._boot)
+        #: Whether the executor is still importing its modules or loading a snapshot. Its first fork comes after both.
+        self.is_starting = True
         self._standby: ExecutorLink | None = None
         self._needs_standby = True
         #: Whether the standby lacks threads that a library has started, since a fork copies none. If such a standby
@@ -418,7 +420,7 @@ class Supervisor:
         self._done(None if is_replay else applied, replies)
 
     def _forked(self, response: Forked) -> None:
-        copy, self._pending = self._pending, None
+        copy, self._pending, self.is_starting = self._pending, None, False
         assert isinstance(copy, ExecutorLink)
         if not response.pid or not copy.is_open:
             copy.kill()

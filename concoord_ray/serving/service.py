@@ -368,7 +368,7 @@ class Service:
         self.to_clients: list[ToClient] = []
         #: Keeps this replica's state equal to the others'.
         self.state = StateKeeping(replica, config)
-        self.stall = Stall(replica, config)
+        self.stall = Stall(replica)
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
         self._in_the_way, self._tell_again_at_s = "", now_s
         self._config = config

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 
-from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -21,11 +20,10 @@ _GRACE = 1 / 3
 class Stall:
     """Watches whether one replica's executor is stuck while it leads."""
 
-    def __init__(self, replica: Replica, config: Config) -> None:
+    def __init__(self, replica: Replica) -> None:
         #: The slot that the executor has not got past for an election timeout, or None. The role sets it.
         self.slot: int | None = None
         self._replica = replica
-        self._grace_s = _GRACE * config.election_timeout_s
         self._passed_at_s: float | None = None
 
     @property
@@ -39,12 +37,13 @@ class Stall:
     def tick(self, now_s: float) -> None:
         """Hand the leadership to the replica that is furthest ahead, if this one leads and is stuck."""
         replica = self._replica
+        grace_s = _GRACE * replica.election.patience.timeout_s
         ahead = self._ahead(self.slot) if self.slot is not None and replica.is_leader else []
         if not ahead:
             self._passed_at_s = None
         elif self._passed_at_s is None:
             self._passed_at_s = now_s
-        elif now_s - self._passed_at_s >= self._grace_s and replica.hand_over(index := max(ahead)[1], now_s):
+        elif now_s - self._passed_at_s >= grace_s and replica.hand_over(index := max(ahead)[1], now_s):
             logger.warning(
                 "%s hands over to replica %d: its executor is stuck at slot %d", replica.me, index, self.slot
             )

@@ -186,3 +186,18 @@ def test_commands_fail_for_missing_objects_and_ensembles(cluster: str) -> None:
         assert (done.returncode, done.stdout) == (2, "")
         assert said in done.stderr
         assert "Traceback" not in done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has oom_score_adj.")
+def test_the_kernel_kills_an_executor_before_its_replica_and_a_task_before_any_member() -> None:
+    def adjustment(pid: int | str | None) -> int:
+        return int(Path(f"/proc/{pid}/oom_score_adj").read_text())
+
+    status = until(lambda: found if (found := concoord.status()).is_ready else None)
+    assert status is not None
+    assert ray.get(ray.remote(adjustment).remote("self")) == 1000
+    for member in (*status.replicas, *status.acceptors, *status.registries):
+        assert adjustment(member.pid) == adjustment("self")
+    threads = Path(f"/proc/{status.replicas[0].pid}/task").iterdir()
+    (executor,) = (child for thread in threads for child in (thread / "children").read_text().split())
+    assert adjustment(executor) > min(adjustment("self"), 999)

@@ -50,3 +50,35 @@ def test_clients_learn_which_method_is_in_the_way_until_another_replica_leads() 
     cluster.kill(cluster.leader.me.index)
     cluster.run(1.0)
     assert early.requests.in_the_way == ""
+
+
+def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago() -> None:
+    cluster = Cluster()
+    client, leader = cluster.client(), cluster.leader.service.replica
+    counter = client.create(Counter)
+    for _ in range(20):  # Under load a follower is always a little behind.
+        client.call(counter, "increment")
+        cluster.run(0.04)
+        assert not leader.lagging
+    cluster.nodes[2].is_stuck = True
+    client.call(counter, "increment")
+    cluster.run(0.5)
+    assert leader.lagging == (2,)
+    cluster.nodes[2].is_stuck = False
+    cluster.run(0.2)
+    assert not leader.lagging
+
+
+def test_after_a_restart_of_all_replicas_each_lags_until_it_has_replayed_the_log() -> None:
+    cluster = Cluster()
+    cluster.client().create(Counter)
+    for index in range(3):
+        cluster.kill(index)
+    for index in range(3):
+        cluster.restart(index).is_stuck = True
+    cluster.run(5.0)
+    leader = cluster.leader
+    assert leader.service.replica.lagging == (0, 1, 2)
+    leader.is_stuck = False
+    cluster.settle()
+    assert set(leader.service.replica.lagging) == {0, 1, 2} - {leader.me.index}

@@ -1,0 +1,99 @@
+"""What the status says about replicas that start or lag, and about members that are starved of CPU."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.cluster import members as status
+from concoord_ray.cluster import monitoring, records
+from concoord_ray.cluster.placement import Layout, observed_in
+from concoord_ray.cluster.records import Plan, Run, Starved
+from concoord_ray.config import Config
+from concoord_ray.objects import Counter
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles import executor_link
+from concoord_ray.roles.precedence import CpuWaits
+from tests.integration.waiting import until
+from tests.machine.log import calling
+from tests.support.members import Members, members
+
+PLAN = Plan("default", "an id", b"secret", Config())
+
+
+def warnings(ensemble: Members) -> tuple[str, ...]:
+    return status._status_of(PLAN, observed_in(ensemble.directory()), {}, []).warnings
+
+
+@contextlib.contextmanager
+def stopped_executor(ensemble: Members, index: int) -> Iterator[None]:
+    pid = ensemble.roles[Role.REPLICA, index]._supervisor._executor.pid
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_starts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with members(replicas=2, heartbeat_interval_s=0.02, election_timeout_s=0.3) as ensemble:
+        increment = calling(ensemble.create(Counter).object_id, "increment")
+        until(lambda: not warnings(ensemble))
+        (index,) = (i for i in (0, 1) if not ensemble.roles[Role.REPLICA, i]._service.replica.is_leader)
+        with stopped_executor(ensemble, index):
+            ensemble.client.call(increment)
+            until(lambda: any(f"replica {index} is catching up" in each for each in warnings(ensemble)))
+            until(lambda: any("is stuck at slot" in each for each in warnings(ensemble)))
+        until(lambda: not warnings(ensemble))
+
+        ensemble.stop(Role.REPLICA, index)
+        monkeypatch.setattr(executor_link, "_PROGRAM", "import time; time.sleep(60)")
+        ensemble.start(Role.REPLICA, index)
+        until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.stuck_slot is not None)
+        assert warnings(ensemble) == (f"not at full strength without replica {index}.",)
+
+
+def test_starved_members_are_named_by_node_with_the_remedy_that_fits() -> None:
+    nice, ordinary = Starved("a", 15), Starved("b", 0)
+    starved = (
+        (Role.REPLICA, 0, nice),
+        (Role.ACCEPTOR, 0, nice),
+        (Role.GATEWAY, 77, ordinary),
+        (Role.GATEWAY, 78, Starved("a lost node", 15)),
+        (Role.REPLICA, 1, nice),  # It runs on another node by now.
+        (Role.REPLICA, 102, nice),  # It is no member any more.
+    )
+    layout = replace(Layout.first(PLAN.config), nodes={0: "a", 1: "b", 2: "a"})
+    first, second = status._starvation_notes(Run(PLAN, layout=layout, starved=starved), {"a", "b"})
+    assert "on node a starve acceptor 0, replica 0 of CPU" in first
+    assert "RAY_worker_niceness=0" in first
+    assert "on node b starve the gateway of CPU. Run less" in second
+
+
+def test_a_member_records_each_change_of_its_starvation_until_the_gcs_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    verdicts, recorded = [False, False, True, True, True, False], list[bool]()
+
+    def is_starved_since(*_: object) -> bool:
+        if not verdicts:
+            raise asyncio.CancelledError
+        return verdicts.pop(0)
+
+    def set_starved(*arguments: object) -> None:
+        recorded.append(arguments[-1] is not None)
+        if len(recorded) == 2:
+            raise ConnectionError("the GCS is away")
+
+    monkeypatch.setattr(monitoring, "_STARVATION_PERIOD_S", 0)
+    monkeypatch.setattr(CpuWaits, "is_starved_since", is_starved_since)
+    monkeypatch.setattr(records, "set_starved", set_starved)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(monitoring.report_starvation(PLAN.boot(Role.REPLICA, 0), "a"))
+    assert recorded == [False, True, True, False]
