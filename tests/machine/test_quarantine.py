@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,10 @@ class Worker:
     def add(self, amount: int = 1) -> int:
         self.total += amount
         return self.total
+
+    def pay(self, other: Worker) -> None:
+        self.total -= 1
+        other.add(1)
 
     def add_later(self, seconds: float) -> None:
         concoord.call_later(seconds, lambda: self.add(10))
@@ -283,6 +288,38 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
     assert (client.upgrade(bad, Fixed, in_cents), log.quarantined()) == (2, set())
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
+
+
+@pytest.mark.parametrize("resumed", range(4))
+def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
+    log: JudgedLog, client: Client, resumed: int
+) -> None:
+    *chain, apart = (client.create(Worker) for _ in range(5))
+    slot = len(log.batches)
+    client.call(chain[0], "add", 5)
+    for payer, payee in itertools.pairwise(chain):
+        client.call(payer, "pay", Handle(payee))
+        client.call(apart, "add")
+    totals = [client.call(each, "add", 0) for each in (*chain, apart)]
+    log.replay_with_fault(chain[0], slot)
+    assert log.quarantined() == set(chain)
+    client.ask(Resume(chain[resumed]))
+    assert log.quarantined() == set()
+    assert [client.call(each, "add", 0) for each in (*chain, apart)] == totals
+
+
+@pytest.mark.parametrize("fate", ["executed", "refused", "kept"])
+def test_a_creation_uses_up_its_id_whatever_becomes_of_it(log: JudgedLog, client: Client, fate: str) -> None:
+    """Otherwise the verdict on the constructor would name the next object too."""
+    faulty, slot = client.create(Worker) + 1, len(log.batches)
+    if fate == "refused":
+        (reply,) = log.blame(faulty, client.entry(creation(Worker)), kind=FaultKind.CONSTRUCTOR)
+        assert refused(reply) == "Quarantined"
+    else:
+        assert client.create(Worker) == faulty
+    if fate == "kept":
+        log.replay_with_fault(faulty, slot, FaultKind.CONSTRUCTOR)
+    assert client.create(Worker) == faulty + 1
 
 
 def delicate(obstacle: Path) -> type:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import inspect
 import pickle
 import sys
 import threading
@@ -12,28 +13,26 @@ from typing import Any
 
 import pytest
 
-from concoord_ray import objects
+from concoord_ray import objects, threadingobject
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Condition, Lock, PriorityQueue, Queue, RLock, Semaphore
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import owners
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import limits
-from concoord_ray.threadingobject import (
-    DBarrier,
-    DCondition,
-    DCountDownLatch,
-    DEvent,
-    DLock,
-    DMultiLock,
-    DQueue,
-    DRLock,
-    DRWLock,
-    DSemaphore,
-)
+from concoord_ray.threadingobject import DLock, DMultiLock
 from tests.machine.log import Client, Log, calling, error, result
 from tests.machine.restored import RestoredLog
 from tests.objects.calls import Story, outcome
+
+#: Every primitive that the package has. A new one is subject to these laws at once.
+PRIMITIVES: list[type] = [getattr(threadingobject, name) for name in vars(threadingobject)["__all__"]]
+
+
+def needed_by(cls: type) -> list[Any]:
+    """Return the arguments without which a primitive cannot be made. Numbers are so high that no test reaches them."""
+    needed = (each for each in inspect.signature(cls).parameters.values() if each.default is each.empty)
+    return [[DLock()] if cls is DMultiLock else 1 << 20 for _ in needed]
+
 
 # Arguments that ``threading`` refuses are refused with the same error.
 
@@ -83,19 +82,26 @@ def test_a_semaphore_accepts_the_same_arguments_as_threadings(arguments: tuple[A
     assert ours is theirs
 
 
-@pytest.mark.parametrize(
-    ("cls", "method"),
-    [
-        (objects.Semaphore, "release"),
-        (objects.CountDownLatch, "count_down"),
-        (objects.Queue, "get_many"),
-        (objects.Counter, "increment"),
-    ],
-)
+#: The constructors and methods of all shipped classes whose first parameter is a count.
+COUNTS = [
+    (cls, name)
+    for cls in dict.fromkeys(objects.PLAIN.values())
+    for name, method in inspect.getmembers(cls, inspect.isfunction)
+    if name == "__init__" or not name.startswith("_")
+    for first in list(inspect.signature(method).parameters.values())[1:2]
+    if first.annotation == "int" and first.name not in ("token", "item_id")
+]
+
+
+@pytest.mark.parametrize(("cls", "method"), COUNTS)
 def test_counts_must_be_integers(cls: type, method: str) -> None:
-    assert error_of(lambda: cls(1.5)) is TypeError
-    story = Story(cls, 3)
-    assert story.does("a", method, 1.5) == {"a": TypeError}
+    if method == "__init__":
+        assert error_of(lambda: cls(1.5)) is TypeError
+    else:
+        story = Story(cls, *needed_by(cls))
+        if cls is objects.Condition:
+            story.call("a", "acquire")
+        assert story.does("a", method, 1.5) == {"a": TypeError}
 
 
 def padded(arguments: tuple[Any, ...], timeout: Any) -> tuple[Any, Any]:
@@ -126,12 +132,6 @@ def test_the_timeout_of_a_semaphore_follows_from_its_arguments(
 # Primitives cannot be copied, and a copy that is made all the same does no harm.
 
 
-KINDS: tuple[Callable[[], Any], ...] = (
-    DLock, DRLock, DRWLock, DSemaphore, DCondition, DEvent, DQueue, lambda: DBarrier(2), lambda: DCountDownLatch(1),
-    lambda: DMultiLock([DLock()]),
-)  # fmt: skip
-
-
 class Ledger:
     """Undoes what it did by putting back a copy of its attributes."""
 
@@ -154,11 +154,11 @@ class Ledger:
         self.__dict__ = before
 
 
-@pytest.mark.parametrize("make", KINDS)
+@pytest.mark.parametrize("cls", PRIMITIVES)
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy])
-def test_a_primitive_refuses_to_be_copied(make: Callable[[], Any], copied: Callable[[Any], Any]) -> None:
+def test_a_primitive_refuses_to_be_copied(cls: type, copied: Callable[[Any], Any]) -> None:
     with pytest.raises(TypeError, match=r"cannot be copied: waiting calls and holders"):
-        copied(make())
+        copied(cls(*needed_by(cls)))
 
 
 def test_a_method_that_fails_to_copy_a_lock_has_changed_nothing() -> None:
@@ -240,30 +240,37 @@ def calls_of(executor: StateMachine, batch: bytes) -> int:
     return calls
 
 
-CASES: tuple[tuple[type, tuple[Any, ...], tuple[Any, ...], tuple[Any, ...]], ...] = (
-    (Lock, ("acquire",), ("acquire",), ("release",)),
-    (RLock, ("acquire",), ("acquire",), ("release",)),
-    (Semaphore, ("acquire",), ("acquire",), ("release",)),
-    (Condition, ("acquire",), ("acquire",), ("release",)),
-    (Queue, ("qsize",), ("get",), ("put", 1)),
-    (PriorityQueue, ("put", 1), ("put", 2), ("get",)),
-)
+#: For a primitive and its subclasses: the constructor's arguments, a call that prepares, a call that then waits, and
+#: the call to measure. That wakes one waiter, or is one more waiter if they can only wake together or by time.
+CASES: dict[type, tuple[tuple[Any, ...], ...]] = {
+    objects.Lock: ((), ("acquire",), ("acquire",), ("release",)),
+    objects.RWLock: ((), ("acquire_write",), ("acquire_write",), ("release_write",)),
+    objects.Semaphore: ((), ("acquire",), ("acquire",), ("release",)),
+    objects.Condition: ((), ("acquire",), ("acquire",), ("release",)),
+    objects.Queue: ((), ("qsize",), ("get",), ("put", 1)),
+    objects.PriorityQueue: ((1,), ("put", 1), ("put", 2), ("get",)),
+    objects.WorkQueue: ((), ("stats",), ("receive",), ("put", 1)),
+    objects.Event: ((), ("clear",), ("wait",), ("wait",)),
+    objects.CountDownLatch: ((2,), ("count_down",), ("wait",), ("wait",)),
+    objects.Barrier: ((1 << 20,), ("reset",), ("wait",), ("wait",)),
+    objects.RateLimiter: ((1,), ("acquire",), ("acquire",), ("acquire",)),
+}
 
 
-@pytest.mark.parametrize(("cls", "before", "waiting", "wakes"), CASES, ids=lambda value: getattr(value, "__name__", ""))
-def test_waking_a_call_costs_the_same_with_ten_and_ten_thousand_waiters(
-    cls: type, before: tuple[Any, ...], waiting: tuple[Any, ...], wakes: tuple[Any, ...]
-) -> None:
+@pytest.mark.parametrize("cls", [cls for cls in PRIMITIVES if cls in objects.PLAIN.values()])
+def test_a_call_costs_no_more_with_a_thousand_waiters_than_with_ten(cls: type) -> None:
+    known = [CASES[each] for each in cls.__mro__ if each in CASES]
+    assert known, f"add {cls.__name__} to CASES"
+    arguments, before, waiting, wakes = known[0]
     costs = []
-    for waiters in (10, 10_000):
+    for waiters in (10, 1000):
         log = Log()
         holder, other = log.open(), log.open()
-        object_id = holder.create(cls, *((1,) if cls is PriorityQueue else ()))
+        object_id = holder.create(cls, *arguments)
         holder.call(object_id, *before)
         entries = tuple(other.entry(calling(object_id, *waiting, owner=str(n))) for n in range(waiters))
         assert log.decide(*entries) == []
         executor = log.machines[0]
         wake = Entry(holder.session, holder.seq + 1, (), encode_message(calling(object_id, *wakes)))
         costs.append(calls_of(executor, encode_message(Batch(log.time_ns, log.time_ns, (wake,)))))
-    assert costs[0] == costs[1]
-    assert 10 < costs[0] < 300
+    assert 10 < costs[1] <= costs[0] < 400

@@ -6,6 +6,7 @@ and end of a session must be the same.
 
 from __future__ import annotations
 
+import gc
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -32,7 +33,9 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.results import Applied
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.store.sessions import Answer
 from tests.machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 from tests.runtime.test_guards import Buffer, Feeder
@@ -195,6 +198,7 @@ FAMILIES = {
             *(Use(1, method) for method in ("dead_letters", "redrive", "join", "inspect", "stats")),
         ),
     ),
+    "rate limiter": Family(((objects.RateLimiter, 2),), (Use(1, "acquire", _timeout, 8), Use(1, "inspect"))),
     "election": Family(
         ((objects.Election,),),
         (
@@ -232,6 +236,12 @@ class RandomLog:
         for _ in range(SLOTS):
             self._time_ns += int(self.rng.choice((0, 0.01, 0.05, 0.3)) * SECOND_NS)
             self.batches.append(self._batch([self._entry() for _ in range(self.rng.randint(1, 3))]))
+
+    def end_all(self) -> None:
+        """End every session, and let an hour pass."""
+        self.batches.append(self._batch([self._next(session, CloseSession()) for session in self._sent]))
+        self._time_ns += 3600 * SECOND_NS
+        self.batches.append(self._batch([]))
 
     def _batch(self, entries: list[Entry]) -> bytes:
         return encode_message(Batch(self._time_ns, self._time_ns, tuple(entries), edition=EDITION))
@@ -322,6 +332,32 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
         assert outcome(another, slot, batch) == expected[slot]
     assert executor.state.sessions.keys() == another.state.sessions.keys()
     assert state(executor) == state(another)
+
+
+def callers_in(root: object) -> list[Owner | Scope]:
+    """Return all owners and scopes that can be reached from an object."""
+    seen, todo = {id(root): root}, [root]
+    while todo:
+        for each in gc.get_referents(todo.pop()):
+            if id(each) not in seen and not callable(each):
+                seen[id(each)] = each
+                todo.append(each)
+    return [each for each in seen.values() if isinstance(each, (Owner, Scope))]
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -> None:
+    log, executor = RandomLog(FAMILIES[name], f"{name}/ended"), StateMachine("here")
+    log.end_all()
+    for slot, batch in enumerate(log.batches):
+        executor.apply(slot, batch)
+    assert not executor.state.sessions
+    assert {tuple(callers_in(instance)) for _, instance in executor.objects.instances()} == {()}
+
+
+def test_every_primitive_is_in_a_family() -> None:
+    created = {cls for family in FAMILIES.values() for kind, *_ in family.created for cls in kind.__mro__}
+    assert {cls for cls in objects.PLAIN.values() if issubclass(cls, Primitive)} - created == set()
 
 
 def test_restored_sessions_refer_to_the_restored_primitives() -> None:

@@ -442,9 +442,9 @@ class Model:
         self.told: dict[str, Any] = {}
         self.now_s = 0
 
-    def step(self) -> None:
-        steps = (self.put, self.receive) * 3 + (self.cancel_put, self.ack, self.nack, self.release, self.extend)
-        self.rng.choice((*steps, self.undo_put, self.remove, self.end, self.wait, self.redrive, self.configure))()
+    def step(self, names: str) -> None:
+        """Take one of the named steps, and compare."""
+        getattr(self, self.rng.choice(names.split()))()
         self.admit()
         assert self.told == {}
         counts = tuple(len(self.having(state)) for state in ("ready", "delayed", "out", "dead", "done"))
@@ -575,8 +575,17 @@ class Model:
         return job if is_current else None
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_random_calls_agree_with_a_model(seed: int) -> None:
+EVERYTHING = "put receive " * 3 + "cancel_put ack nack release extend undo_put remove end wait redrive configure"
+#: Among all steps it is rare that several puts wait, and that there is room for some of them.
+NEARLY_FULL = "put put put cancel_put cancel_put undo_put remove remove receive"
+
+
+@pytest.mark.parametrize(
+    ("seed", "steps"),
+    [*((seed, EVERYTHING) for seed in range(12)), *((seed, NEARLY_FULL) for seed in range(12, 16))],
+    ids=range(16),
+)
+def test_random_calls_agree_with_a_model(seed: int, steps: str) -> None:
     model = Model(seed)
     for _ in range(120):
-        model.step()
+        model.step(steps)
