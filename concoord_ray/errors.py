@@ -49,6 +49,8 @@ class Quarantined(ConcoordError):
 class SessionExpired(ConcoordError):
     """This process was silent for longer than the session TTL, or an operator has ended its session.
 
+    Each process also gets this error once after a sudden loss or a recovery. It then says how much was kept.
+
     The session's unfinished calls were not executed, or no longer wait. The locks and other grants that the process
     held were released. The process's next call opens a new session.
     """

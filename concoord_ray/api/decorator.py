@@ -13,7 +13,8 @@ import hashlib
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType, FunctionType
 from typing import (
@@ -39,6 +40,7 @@ from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
+from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
@@ -46,7 +48,7 @@ from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
-from concoord_ray.pickling.values import encode, encode_class, family_keys
+from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
 from concoord_ray.pickling.versions import (
     PYTHON,
     OtherPython,
@@ -157,7 +159,8 @@ class ReplicatedClass(Generic[P, H_co]):
         given = resolved(args, kwargs)
         creation = self._creation(*given, is_family=is_family)
         _warn_of_libraries(attachment, self._cls)
-        info: ObjectInfo = attachment.client.call(creation)
+        with _advising_take_over(attachment):
+            info: ObjectInfo = attachment.client.call(creation)
         handle = self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
         if (module := module_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
@@ -173,7 +176,8 @@ class ReplicatedClass(Generic[P, H_co]):
         creation = self._creation(*given)
         if _compared.get(self._cls) != attachment.plan.run_id:
             await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
-        info: ObjectInfo = await attachment.client.call_async(creation)
+        with _advising_take_over(attachment):
+            info: ObjectInfo = await attachment.client.call_async(creation)
         return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
 
     def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, texts: dict[str, str]) -> H_co:
@@ -190,6 +194,7 @@ class ReplicatedClass(Generic[P, H_co]):
         described = _encoded_class(self._cls)
         used: list[Any] = []
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
+        check_ensemble(used, or_default(self.chosen.get("ensemble")))
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -205,6 +210,23 @@ class ReplicatedClass(Generic[P, H_co]):
             is_family=is_family,
             family_keys=family_keys(used),
         )
+
+
+@contextmanager
+def _advising_take_over(attachment: Attachment) -> Iterator[None]:
+    """Say what to do if the block's class needs a library that the members of another cluster lack."""
+    try:
+        yield
+    except ImportError as error:
+        run = records.find_current(attachment.plan) if stand_in() is None and not is_forked() else None
+        if run is not None and run.is_guest:
+            error.msg = (
+                f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
+                f"cluster has what they lack, move the ensemble here with concoord.take_over(), or with 'concoord init "
+                f"--take-over'."
+            )
+            error.args = (error.msg,)
+        raise
 
 
 class _EncodedClass(NamedTuple):
@@ -545,7 +567,8 @@ def upgrade(
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_info().object_id, cls.__name__, encoded, methods, about, pickled, others, force)
-    info = _send_upgrade(handle, command)
+    with _advising_take_over(handle.concoord_attachment()):
+        info = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_attachment().client, info)
     handle.concoord_update(info)
     if info.about.class_id != about.class_id:

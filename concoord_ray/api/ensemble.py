@@ -44,6 +44,7 @@ from concoord_ray.cluster.members import (
     shut_down_error,
 )
 from concoord_ray.cluster.records import NameRecord, Plan, Run
+from concoord_ray.cluster.restoring import retry_missing_code
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
@@ -256,17 +257,20 @@ def start_or_attach(
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
+    is_start = records.find_plan(name) is None
     while True:
         if (plan := _start(name, config, given, wish, until_s)) is None:
             continue
         try:
             _await_leader(plan, until_s)
-        except (NoSuchObject, SessionExpired):
+        except (NoSuchObject, QuorumLost, SessionExpired):
             if records.find_current(plan) is None or records.find_for_clients(plan) is not None:
                 raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
         else:
             for note in notes_on_ray():
                 _warn_once(note)
+            if is_start and plan.config.storage and not records.is_guest(plan):  # For other starts, see ``build``.
+                retry_missing_code(attachment_to(name).client)
             return Ensemble(plan)
 
 
@@ -322,7 +326,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             members = [] if records.is_guest(plan) else actors.members_of(plan)
             faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
             check_disks(plan, members, faults)
-            if left_s <= _LEADERLESS_S:
+            if left_s <= _LEADERLESS_S or client.is_gone:
                 raise
             if str(error) != logged:
                 logged = str(error)

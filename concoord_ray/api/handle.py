@@ -31,10 +31,11 @@ from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.sealed import seal_values
-from concoord_ray.pickling.values import Placeholder, Reference, family_keys
+from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.families import FamilyKey, keyed_name, subscript_of
+from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
@@ -287,7 +288,10 @@ class Method(Generic[P, R]):
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
-        needed = family_keys(used, self._family_keys) if used else self._family_keys
+        needed = self._family_keys
+        if used:
+            check_ensemble(used, client.boot.name)
+            needed = family_keys(used, needed)
         return Call(self._object_id, self._name, owner, encoded, (), key, None, needed)
 
 
@@ -371,10 +375,13 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return f"<concoord handle {self._info.class_name} {name} in {self._ensemble_name!r}>"
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Handle) and other.concoord_reference() == self.concoord_reference()
+        if not isinstance(other, Handle) or other.concoord_reference()[1] != self.concoord_reference()[1]:
+            return False
+        is_namesake = other._ensemble_name == self._ensemble_name
+        return other._ensemble == self._ensemble or (is_namesake and are_related(other._ensemble, self._ensemble))
 
     def __hash__(self) -> int:
-        return hash(self.concoord_reference())
+        return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
         lifeline = None if self._lifeline is None else self._lifeline.passed_on(self.concoord_attachment)
@@ -434,14 +441,22 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return self._ensemble, (info.family, info.subscript) if info.subscript else info.object_id
 
     @override
+    def concoord_ensemble_name(self) -> str:
+        return self._ensemble_name
+
+    @override
     def concoord_info(self) -> ObjectInfo:
         """Return this handle's cached ``ObjectInfo``: its object's id, name, class and methods."""
         return self._info
 
     def concoord_update(self, info: ObjectInfo) -> None:
-        """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object."""
-        if info.version >= self._info.version and info != self._info:
-            self.concoord_become(Handle(self._ensemble_name, self._ensemble, info, self._lifeline))
+        """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.
+
+        After a recovery any version counts, since the recovery may have undone an upgrade.
+        """
+        ensemble = self.concoord_attachment().plan.ensemble
+        if info != self._info and (info.version >= self._info.version or ensemble != self._ensemble):
+            self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._lifeline))
 
     def concoord_become(self, other: Handle[Any]) -> None:
         """Point this handle at the object of ``other``, and give it the methods and operators of ``other``."""
@@ -470,10 +485,10 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_attachment(self) -> Attachment:
         """Return this process's ``Attachment`` (its client and the ensemble's description) for the object's ensemble.
 
-        Raises NoSuchObject if that ensemble was shut down.
+        That may be an ensemble that was recovered from it. Raises NoSuchObject if an unrelated one has the name.
         """
         attachment = attachment_to(self._ensemble_name, self._ensemble)
-        if attachment.plan.ensemble != self._ensemble:
+        if attachment.plan.ensemble != self._ensemble and not are_related(attachment.plan.ensemble, self._ensemble):
             if stand_in() is not None:
                 raise NoSuchObject(
                     f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
@@ -532,7 +547,7 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     if ensemble not in _names and ray.is_initialized():
         plans = map(records.find_plan, records.plan_names())
         _names.update((plan.ensemble, plan.name) for plan in plans if plan is not None)
-    name = _names.get(ensemble, "")
+    name = _names.get(ensemble) or _name_of_lineage(ensemble)
     if info.name is not None:
         return Handle(name, ensemble, info)
     lifeline = Lifeline(info.object_id, token)
@@ -545,6 +560,12 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
 
 
 calls.make_handle = received
+
+
+def _name_of_lineage(ensemble: str) -> str:
+    """Return the name under which an ensemble goes on after a recovery; empty unless there is exactly one."""
+    names = {name for other, name in _names.copy().items() if are_related(other, ensemble)}
+    return names.pop() if len(names) == 1 else ""
 
 
 def _attach_and_hold(lifeline: Lifeline, name: str, ensemble: str) -> None:

@@ -16,7 +16,6 @@ import secrets
 import socket
 import tempfile
 import time
-import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -63,6 +62,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate
+from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -158,11 +158,11 @@ def recover(
     everything after an orderly stop, and all but the last seconds after a crash.
 
     **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
-    ensemble is stopped; its data, if it had ``storage``, stay on disk. The new ensemble has another id: handles must be
-    fetched again, old sessions end at once and release what they held, and fencing tokens are higher than all earlier
-    ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes to an
-    archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only read.
-    ``progress`` is as for ``backup``.
+    ensemble is stopped; its data, if it had ``storage``, stay on disk. Old sessions end at once and release what they
+    held. Each process gets one SessionExpired, and then its handles work again. Fencing tokens are higher than all
+    earlier ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes
+    to an archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only
+    read. ``progress`` is as for ``backup``.
 
     Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
     even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
@@ -200,7 +200,8 @@ def recover(
     generation = next_generation((known, on_disks, *others), time.time())
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
-    plan = Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
+    ensemble = recovered_id(last.saved.ensemble)
+    plan = Plan(name, ensemble, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
@@ -307,7 +308,7 @@ def _archive_last_calls(name: str) -> None:
 def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
     """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
     plan = run.plan
-    detach(plan.name)
+    detach(plan.name, plan.ensemble)
     if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
     held = records.find_record(plan.name)

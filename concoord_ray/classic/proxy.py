@@ -4,8 +4,9 @@
 one ``ProxySession`` with each ensemble, however many proxies it has.
 
 The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``ticket``) again
-only when no replica can be reached, or when another ensemble has replaced the first. Proxies then go on with the new
-ensemble.
+only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there. If
+another ensemble has replaced it, proxies go on with the objects that have their names there. After a sudden loss or a
+recovery, one call first fails with SessionExpired, as it does with handles.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from concoord_ray.client.blocks import MakeCall, ObjectManager
 from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
-from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
-from concoord_ray.pickling.values import Reference, encode
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
+from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
@@ -117,25 +118,27 @@ class ProxySession:
 
         The client calls this while it finds no leader.
         """
-        is_another = False
+        other = ""
         for where, token in list(self.endpoints):
             with contextlib.suppress(ConcoordError):  # The client asks again soon.
                 ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
                 if _key(ticket) == _key(self._ticket):
                     self._client.learn(ticket.directory)
                     return True
-                is_another = True
-        return not is_another
+                other = ticket.boot.ensemble
+        self._client.tracker.replaced_by(other)
+        return not other
 
 
-_connections: dict[tuple[str, str], ProxySession] = {}
+_connections: dict[tuple[str, bytes], ProxySession] = {}
 #: In a forked child: its parent's clients, referenced so that they are not finalized here.
 _of_parents: list[Client] = []
 _lock = threading.Lock()
 
 
-def _key(ticket: Ticket) -> tuple[str, str]:
-    return ticket.boot.ensemble, ticket.boot.run_id
+def _key(ticket: Ticket) -> tuple[str, bytes]:
+    """Return what the runs have in common that one client can call."""
+    return ticket.boot.ensemble, ticket.boot.secret
 
 
 def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
@@ -161,12 +164,15 @@ def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ti
         if is_worker():
             name_callers_by(TASKS)
     with _lock:
-        for key, known in list(_connections.items()):
-            if known.client.is_gone:
-                del _connections[key]
         connection = _connections.get(_key(ticket))
-        if connection is None:
-            connection = _connections[_key(ticket)] = ProxySession(ticket)
+        if connection is None or connection.client.is_gone:
+            connection = ProxySession(ticket)
+            for key, known in list(_connections.items()):
+                if known.client.boot.name == ticket.boot.name:
+                    connection.client.tracker.succeed(known.client.tracker.last_used)
+                    if known.client.is_gone:
+                        del _connections[key]
+            _connections[_key(ticket)] = connection
     connection.found_at(where, token, ticket)
     connection.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
     return connection, ticket
@@ -210,7 +216,12 @@ class _ProxiedObject(NamedTuple):
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""
-        return sent_arguments(self.info.methods.get(method, 0), self.info.about.stores.get(method, ()), args, kwargs)
+        used: list[Reference] = []
+        flags, stored = self.info.methods.get(method, 0), self.info.about.stores.get(method, ())
+        encoded = sent_arguments(flags, stored, args, kwargs, used)
+        if used:
+            check_ensemble(used, self.connection.client.boot.name)
+        return encoded
 
 
 class Proxy(ObjectManager, Reference):
@@ -301,7 +312,7 @@ class Proxy(ObjectManager, Reference):
             client = target.connection.client
             try:
                 return ask(target, client)
-            except NoSuchObject:
+            except (NoSuchObject, QuorumLost):
                 if not client.is_gone:
                     raise
             self._concoord_target = self._concoord_find()
@@ -341,11 +352,17 @@ class Proxy(ObjectManager, Reference):
         return self._concoord_target.connection.client.boot.ensemble, self._concoord_target.info.object_id
 
     @override
+    def concoord_ensemble_name(self) -> str:
+        return self._concoord_target.connection.client.boot.name
+
+    @override
     def concoord_info(self) -> ObjectInfo:
         return self._concoord_target.info
 
     @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
+        if self._concoord_target.connection.client.is_gone:
+            self._concoord_target = self._concoord_find()
         target, client = self._concoord_target, self._concoord_target.connection.client
         return client, functools.partial(target.command_of, client, current_owner())
 

@@ -212,7 +212,8 @@ def _run(role: Role, options: argparse.Namespace) -> int:
                 _create_object(cls, options.objectname)
             tickets.offer(plan.name, options.objectname if found is None else found.object_name)
             with _watch(terminal, tickets, log, ending):
-                say(f"{role} {terminal.index} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
+                member = f"A spare {role}" if terminal.is_standing_by else f"{role} {terminal.index}"
+                say(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
                 reason = ending.wait()
     if reason:
         raise ConcoordError(reason)
@@ -425,9 +426,14 @@ def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: _Endi
         if not terminal.follow(_LEAVE_TIMEOUT_S):
             is_over.set()
             ending.end(f"{name} was stopped, or made smaller, by somebody else.")
+        elif terminal.is_standing_by:
+            if shown is not None:
+                say(f"{name} has moved to another cluster. Proxies still find it through this terminal.")
+            tickets.renew()
         elif terminal.index is not None:
             if terminal.index != shown:
-                say(f"{terminal.role} {shown} has left. This terminal goes on with {terminal.role} {terminal.index}.")
+                what = f"{name} runs in this cluster now" if shown is None else f"{terminal.role} {shown} has left"
+                say(f"{what}. This terminal goes on with {terminal.role} {terminal.index}.")
             log.show()
             tickets.renew()
 
@@ -529,7 +535,7 @@ class LeaveOutcome(enum.Enum):
     SHRUNK = "one member of the role is gone"
     KEPT = "the only member of the role stays, for other terminals"
     STOPPED = "the last terminal has stopped it"
-    GONE = "it had been stopped before"
+    GONE = "it had been stopped before, or runs in another cluster"
 
 
 class Terminal:
@@ -550,6 +556,8 @@ class Terminal:
         self.role = role
         #: The position of this terminal's member: 2 for the index 2 or 102. None before ``join`` and after ``leave``.
         self.index: int | None = None
+        #: Whether the ensemble runs in another cluster. The terminal then has no member, and only serves tickets.
+        self.is_standing_by = False
         self._group: PlacementGroup | None = None
         self._lock = threading.Lock()
 
@@ -568,7 +576,8 @@ class Terminal:
         errors, and after an interrupt, the ensemble gets its old size back.
         """
         with self._lock:
-            return self._join(time.monotonic() + timeout_s, may_add)
+            self.is_standing_by = records.is_guest(self.plan)
+            return self.is_standing_by or self._join(time.monotonic() + timeout_s, may_add)
 
     def leave(self, timeout_s: float) -> LeaveOutcome:
         """Remove a member of this role, unless it is the only one. Stop the ensemble if this is its last terminal.
@@ -578,6 +587,9 @@ class Terminal:
         until_s = time.monotonic() + timeout_s
         with self._lock:
             self._release()
+            if self.is_standing_by:
+                self.is_standing_by = False
+                return LeaveOutcome.GONE
             with _turn(self.plan, until_s):
                 if not records.is_active(self.plan):
                     return LeaveOutcome.GONE
@@ -592,26 +604,29 @@ class Terminal:
     def follow(self, timeout_s: float) -> bool:
         """Take over another member if this terminal's member was removed, or the ensemble was replaced by a recovery.
 
-        Return False if no member is left for this terminal.
+        Stand by while the ensemble runs in another cluster. Return False if no member is left for this terminal.
         """
         until_s = time.monotonic() + timeout_s
         while True:
             held = records.find_record(self.plan.name)
             if held.plan is None:
                 return False
-            if held.phase is Phase.RUNNING:
+            is_elsewhere = held.run is not None and held.run.is_guest
+            if held.phase is Phase.RUNNING or is_elsewhere:
                 break
             if time.monotonic() > until_s:
                 return True
             time.sleep(_LOOK_AGAIN_S)
         with self._lock:
-            if self.index is None:
+            if self.index is None and not self.is_standing_by:
                 return True
-            if held.plan.run_id == self.plan.run_id and self.index < self.count:
+            if held.plan.run_id == self.plan.run_id and self.index is not None and self.index < self.count:
                 return True
             self._release()
             self.plan = held.plan
-            return self._join(until_s, may_add=False)
+            has_place = is_elsewhere or self._join(until_s, may_add=self.is_standing_by)
+            self.is_standing_by = is_elsewhere
+            return has_place
 
     def _join(self, until_s: float, may_add: bool) -> bool:
         with _turn(self.plan, until_s):

@@ -311,6 +311,8 @@ class ContextManager:
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.grant, error)
+        if client.is_gone:  # So are all its grants.
+            block.release_each = None
         block.is_in_doubt = taking.may_have_expired()
         release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
         return client, block, release

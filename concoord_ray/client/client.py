@@ -194,7 +194,7 @@ class Client:
         if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
             time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
         if self.is_closed:
-            call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent))
+            self._fail_closed(call)
         else:
             self.on_loop(self.tracker.begin, call)
 
@@ -401,6 +401,9 @@ class Client:
             self.finalizers.discard(finalizer)
             finalizer.step()
 
+    def _fail_closed(self, call: PendingCall) -> None:
+        call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent, gives_back=bool(call.flags & GIVES_BACK)))
+
     def _fail_inbox(self) -> None:
         """Fail the calls that are still queued for the client's event loop after that loop has ended."""
         self._is_awake = False
@@ -408,7 +411,7 @@ class Client:
             while True:
                 for call in self._inbox.popleft()[1]:
                     if isinstance(call, PendingCall):
-                        call.fail(self.tracker.closed_error(may_have_run=call.may_be_sent))
+                        self._fail_closed(call)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)

@@ -128,12 +128,13 @@ class GatewayRole(LeaderClient):
         mailbox.is_ready.set()
         await mailbox.is_discarded.wait()
 
-    async def leave(self) -> None:
+    async def leave(self, following: str = "") -> None:
         """Have the clients end their calls, since the ensemble is being shut down, and resolve all refs.
 
         Without this the callers would get Ray's error for a dead actor, which does not say whether a call was executed.
+        ``following`` is the id of the ensemble that takes the name, if any.
         """
-        self._greeting = ShuttingDown()
+        self._greeting = ShuttingDown(following)
         for client in self._clients:
             self.participant.send(client, self._greeting)
         await self.alone()

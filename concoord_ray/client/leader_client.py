@@ -25,6 +25,8 @@ class LeaderClient(ParticipantOwner):
     def __init__(self, boot: Boot, host: HostInfo | None, discovery: Discovery) -> None:
         self.participant = Participant(boot, host, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
+        #: What errors advise if no replica can be reached; empty for the usual advice.
+        self.advice = ""
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.
         self._held: deque[ToReplica] = deque()
@@ -48,6 +50,8 @@ class LeaderClient(ParticipantOwner):
             return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
         addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
+        if self.advice:
+            return Absence(f"none of the replicas of ensemble {name!r} can be reached from here", self.advice)
         if addresses:
             return Absence(
                 f"none of the replicas of ensemble {name!r} can be reached from here; they were last heard of at "

@@ -22,6 +22,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
+from datetime import datetime, timezone
 
 import msgspec
 from typing_extensions import override
@@ -55,6 +56,7 @@ from concoord_ray.errors import (
     OutcomeUnknown,
     Overloaded,
     ProtocolViolation,
+    QuorumLost,
     ResultTooLarge,
     SessionExpired,
 )
@@ -74,11 +76,13 @@ from concoord_ray.protocol.commands import (
     HandleRef,
     Keep,
     Keeping,
+    KeptUntil,
     SetLease,
     decode_refusal,
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.protocol.messages import Kept, Read, Reply, Request
 from concoord_ray.roles.directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
@@ -140,6 +144,12 @@ class CallTracker(LeaderClient):
         self.gateway = GatewayClient(self.participant, gateway)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
+        #: Whether it is gone because its state goes on in a recovered ensemble.
+        self.is_recovered = False
+        #: The id of the ensemble that this process used before a recovery, until a caller has been told of that.
+        self.former = ""
+        #: Whether the next call of a method is the one to tell. It fails with SessionExpired.
+        self.must_report_recovery = False
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
         #: has received all earlier calls too.
         self.newest: PendingCall | None = None
@@ -272,10 +282,13 @@ class CallTracker(LeaderClient):
     def number(self, call: PendingCall) -> Entry | None:
         """Give a call its seq, and return its entry.
 
-        Return None if the call's session is not open. If the command cannot be encoded, fail the call and return None.
+        Return None if the call's session is not open, or if the call has to report a recovery. If the command
+        cannot be encoded, fail the call and return None.
         """
         session = self._session
         if session is None or session.id is None or (call.session and call.session != session.id):
+            return None
+        if self.must_report_recovery and _can_report(call):
             return None
         try:
             call.entry = session.entry(call.command, readonly=call.readonly)
@@ -300,9 +313,21 @@ class CallTracker(LeaderClient):
         """Return whether this replica leads, as far as this process has heard."""
         return self.requests.leader == replica.index and self._replicas.get(replica.index) == replica
 
-    def closed_error(self, *, may_have_run: bool) -> ConcoordError:
+    @property
+    def last_used(self) -> str:
+        """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
+        return self.former or (self.participant.boot.ensemble if self._last_session != OWN else "")
+
+    def succeed(self, former: str) -> None:
+        """Have the next call of a method report the recovery, if this ensemble has replaced ``former`` by one."""
+        if is_recovery(former, self.participant.boot.ensemble) and not self.former:
+            self.former, self.must_report_recovery = former, True
+
+    def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
         name, again = self.participant.boot.name, "Get the object again with concoord.get(...)"
+        if self.is_recovered:
+            return _replaced_error(name, may_have_run=may_have_run, gives_back=gives_back)
         what = f"This process's connection to ensemble {name!r} was closed"
         if self.is_gone:
             what = f"The ensemble {name!r} was shut down or recovered"
@@ -325,12 +350,38 @@ class CallTracker(LeaderClient):
             call.state, self._sent[entry.session, entry.seq], self.newest = SENT, call, call
             message = Read(entry) if call.readonly else Request(entry)
             self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent)
+        elif self.must_report_recovery and _can_report(call):
+            self._report_recovery(call)
         elif call.session or self._must_report_loss:
             call.state, self._must_report_loss = DONE, False
             call.fail(_expiry_for(call, _LOST if call.session else _EXPIRED))
         elif call.state is not DONE:
             call.state, self._queued[call], self.newest = QUEUED, None, call
             self.open_session()
+
+    def _report_recovery(self, call: PendingCall) -> None:
+        """Fail a call with the one SessionExpired of a recovery, once the ensemble has said how much was kept.
+
+        If the caller does not get that error, for example because it has timed out, the next call gets it.
+        """
+
+        def tell(question: PendingCall) -> None:
+            assert question.ending is not None
+            self.must_report_recovery = True
+            try:
+                text = _recovery_text(self.participant.boot.name, unpack(question.ending))
+            except ConcoordError as error:
+                call.fail(error)
+                return
+            if call.ending is None:
+                logger.warning("%s", text)  # Nobody may read the call's ObjectRef.
+                self.former, self.must_report_recovery = "", False
+                call.fail(_expiry_for(call, text))
+
+        call.state, self.must_report_recovery = DONE, False
+        question = PendingCall(KeptUntil(self.former), readonly=True)
+        question.on_end = tell
+        self._send(question)
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
@@ -425,7 +476,7 @@ class CallTracker(LeaderClient):
             if self.is_gone and call.flags & AWAITS_LOSS:
                 call.end(_TRUE)
             may_have_run = call.entry is not None and self.requests.may_have_run(call.entry.session, call.entry.seq)
-            call.fail(error or self.closed_error(may_have_run=may_have_run))
+            call.fail(error or self.closed_error(may_have_run=may_have_run, gives_back=bool(call.flags & GIVES_BACK)))
             self._leave_state(call)
             call.state = DONE
 
@@ -549,8 +600,13 @@ class CallTracker(LeaderClient):
             self._must_report_loss = False
         return is_harmless
 
-    def gone(self) -> None:
-        """End all unfinished calls and stop, since the ensemble no longer exists."""
+    def replaced_by(self, following: str) -> None:
+        """Note the id of the ensemble that takes this one's name. Any thread may call this."""
+        self.is_recovered |= is_recovery(self.participant.boot.ensemble, following)
+
+    def gone(self, following: str = "") -> None:
+        """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
+        self.replaced_by(following)
         self._session, self.is_gone = None, True
         self._on_stop()
         self.abandon()
@@ -613,9 +669,9 @@ class CallTracker(LeaderClient):
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)
-        elif ShuttingDown() in messages:
+        elif ends := [each for each in messages if type(each) is ShuttingDown]:
             self.gateway.served_by(source)
-            self.gone()
+            self.gone(ends[0].following)
         elif Serving() in messages:
             self.gateway.served_by(source)
 
@@ -641,6 +697,32 @@ class CallTracker(LeaderClient):
         logger.critical("the connection to ensemble %r failed", self.participant.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
+
+
+def _can_report(call: PendingCall) -> bool:
+    """Return whether a call is one of a method, whose caller sees its error. A proxy's ``repr`` would hide it."""
+    return type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
+
+
+def _recovery_text(name: str, kept_until_ns: int) -> str:
+    moment = datetime.fromtimestamp(kept_until_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+    kept = f"Its state was kept up to {moment}, and later calls are lost" if kept_until_ns else "All its calls are lost"
+    return (
+        f"The ensemble {name!r} has started again after a sudden loss or a recovery. {kept}. What this process held "
+        f"was released. This call was not executed. Handles work again from now on: acquire again what you need."
+    )
+
+
+def _replaced_error(name: str, *, may_have_run: bool, gives_back: bool) -> ConcoordError:
+    """Return the error for a call that was meant for an ensemble which a recovered one has replaced."""
+    what = f"The ensemble {name!r} was replaced after a sudden loss or by a recovery"
+    if gives_back:
+        return LOST_BY[SessionExpired](f"{what}, which has released all that this process held.")
+    if may_have_run:
+        return OutcomeUnknown(
+            f"{what} while this call waited: it may have been executed. Check the object before a retry."
+        )
+    return QuorumLost(f"{what}. This call was not executed: a retry is safe, with the same handle.")
 
 
 def _expiry_for(call: PendingCall, text: str) -> ConcoordError:

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from concoord_ray.client.calls import PARKS
 from concoord_ray.client.client import Client
-from concoord_ray.errors import CallTimeout, OutcomeUnknown, ResultTooLarge
+from concoord_ray.errors import CallTimeout, HistoryLost, OutcomeUnknown, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.signatures import seconds_of
@@ -36,8 +36,9 @@ class _WatchedHandle(Protocol):
 class _WatchByCalls(Watch[K, V]):
     """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
-    def __init__(self, watched: _WatchedHandle, reader: str, after: int, timeout: float | None) -> None:
+    def __init__(self, watched: _WatchedHandle, ensemble: str, reader: str, after: int, timeout: float | None) -> None:
         self.version = after
+        self._ensemble = ensemble
         self._watched = watched
         self._reader = reader
         self._timeout_s = timeout
@@ -72,6 +73,11 @@ class _WatchByCalls(Watch[K, V]):
         per_s = self._count / max(began_s - self._received_s, 1e-6)
         limit = min(max(_FEWEST, int(per_s)), self._most)
         client, make = self._watched.concoord_caller()
+        if client.boot.ensemble != self._ensemble:  # The versions of lost changes are used again.
+            raise HistoryLost(
+                f"The ensemble of {self._watched!r} was recovered, which may have undone changes that this watch has "
+                f"delivered. Call watch() without a version, then read the object's contents again."
+            )
         try:
             yield client, make("changes", (self.version, self._timeout_s), {"limit": limit, "reader": self._reader})
         except ResultTooLarge:
@@ -106,14 +112,14 @@ class WatchMethod:
         client, make = self._watched.concoord_caller()
         reader = secrets.token_hex(8)
         latest = client.call(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
-        return _WatchByCalls(self._watched, reader, latest if after is None else after, timeout)
+        return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
         reader = secrets.token_hex(8)
         latest = await client.call_async(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
-        return _WatchByCalls(self._watched, reader, latest if after is None else after, timeout)
+        return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. ``watch`` has no ``.remote()``, because the iterator works only in the calling process."""

@@ -611,9 +611,9 @@ class GatewayActor(RoleActor):
         await self.stop()
         await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
 
-    async def leave(self) -> None:
-        """Tell all waiting callers that the ensemble is being shut down."""
-        await (await self._gateway()).leave()
+    async def leave(self, following: str) -> None:
+        """Tell all waiting callers that the ensemble is being shut down, and the id of any that takes its name."""
+        await (await self._gateway()).leave(following)
 
     async def alone(self) -> None:
         """Wait, for a limited time, until no process uses this gateway any more."""

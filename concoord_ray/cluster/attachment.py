@@ -3,6 +3,10 @@
 An attachment is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
 an attachment never outlives the connection to its cluster.
 
+After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
+(``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
+ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
+
 A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
 child makes new attachments, with new sessions, from the addresses that its parent knew. Direct calls work in the child,
 and ``.remote()`` is refused.
@@ -30,10 +34,11 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, find_actor
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown
+from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Command
+from concoord_ray.protocol.lineage import are_related
 from concoord_ray.ray_private.worker import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
@@ -42,6 +47,10 @@ from concoord_ray.roles.directory import Boot, Directory, gateway_index
 _GATEWAY_TIMEOUT_S = 60.0
 _POLL_S = 0.002
 _ASK_AGAIN_S = 0.5
+_IN_CHILD = (
+    "This process was forked, so it cannot ask Ray where the ensemble is now. If that was recovered, or has moved to "
+    "another cluster meanwhile, fork a new process from one that has called it since, or start processes by 'spawn'."
+)
 
 
 class Attachment:
@@ -50,6 +59,10 @@ class Attachment:
     #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
     #: function to run when the call has ended.
     make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
+    #: The ids of other ensembles of this lineage whose handles this process has used with this attachment.
+    relatives: frozenset[str] = frozenset()
+    #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
+    stopped_here = ""
 
     def __init__(
         self, plan: Plan, worker_id: bytes, inherited: Directory | None = None, inherited_node_id: str = ""
@@ -74,9 +87,10 @@ class Attachment:
             lambda: ray_worker_id() == worker_id,
             gateway=gateway_index(node_id),
             start_gateway=None if self._is_inherited else self._start_gateway,
-            is_current=(lambda: True) if self._is_inherited else lambda: _is_current(plan, worker_id),
+            is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
         )
         if inherited is not None:
+            self.client.tracker.advice = _IN_CHILD
             self.client.learn(inherited)
         self.client.start()
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
@@ -90,6 +104,17 @@ class Attachment:
     def is_usable(self) -> bool:
         """Return whether this attachment can still carry calls."""
         return not self.client.is_closed and self._is_connected()
+
+    def is_for(self, ensemble: str | None) -> bool:
+        """Return whether this attachment is known to serve the handles of an ensemble. None stands for any."""
+        return ensemble is None or ensemble == self.plan.ensemble or ensemble in self.relatives
+
+    def adopt(self, ensemble: str | None) -> None:
+        """Serve the handles of another ensemble from now on, if that is of this lineage."""
+        if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
+            stopped, self.stopped_here = self.stopped_here, ""
+            self.client.tracker.succeed(stopped)
+            self.relatives |= {ensemble}
 
     def check_has_ray(self) -> None:
         """Raise ConfigurationError if this process cannot have ObjectRefs."""
@@ -132,6 +157,13 @@ class Attachment:
             self._gateway = member, self._find_or_start_gateway()
         return self._gateway[1]
 
+    def _is_current(self, worker_id: bytes) -> bool:
+        if _is_current(self.plan, worker_id):
+            return True
+        following = records.find_plan(self.plan.name)
+        self.client.tracker.replaced_by("" if following is None else following.ensemble)
+        return False
+
     def _start_gateway(self) -> None:
         if self.is_usable() and threading.main_thread().is_alive():
             self._find_or_start_gateway()
@@ -158,6 +190,8 @@ class _OwnDiscovery(RayDiscovery):
 
 
 _attachments: dict[str, Attachment] = {}
+#: By name, the id of the last ensemble that this process has used and then stopped itself.
+_stopped_here: dict[str, str] = {}
 #: In a forked child: the plan, directory and node id of each of the parent's attachments.
 _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 #: In a forked child: the parent's attachments, referenced here so that they are never finalized.
@@ -221,7 +255,7 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
     if _stand_ins:
         return _stand_ins[-1].start(name, {})
     known = _attachments.get(name)
-    if known is not None and known.is_usable() and _is_meant(known.plan, ensemble, clients_id):
+    if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
         return known
     worker_id = ray_worker_id()
     if not worker_id:
@@ -229,7 +263,7 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
     with _lock:
         known = _attachments.get(name)
         is_usable = known is not None and known.is_usable()
-        if known is not None and is_usable and _is_meant(known.plan, ensemble, clients_id):
+        if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
             return known
         plan, directory, node_id = _inherited.get(name, (None, None, ""))
         if plan is None and not _parents:
@@ -238,12 +272,18 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
         if plan is None:
             return None
         if known is not None and is_usable and plan.clients_id == known.plan.clients_id:
-            return known  # The caller's ids are out of date.
+            known.adopt(ensemble)  # The caller's ids are out of date.
+            return known
         if known is not None and is_usable:
-            known.client.on_loop(known.client.tracker.gone)
+            known.client.on_loop(known.client.tracker.gone, plan.ensemble)
         elif known is not None:
             known.client.close()
-        made = _attachments[name] = Attachment(plan, worker_id, directory, node_id)
+        made = Attachment(plan, worker_id, directory, node_id)
+        if known is not None:
+            made.client.tracker.succeed(known.client.tracker.last_used)
+        made.stopped_here = _stopped_here.pop(name, "")
+        made.adopt(ensemble)
+        _attachments[name] = made
         return made
 
 
@@ -252,8 +292,8 @@ def is_forked() -> bool:
     return bool(_parents)
 
 
-def _is_meant(plan: Plan, ensemble: str | None, clients_id: str | None) -> bool:
-    return ensemble in (None, plan.ensemble) and clients_id in (None, plan.clients_id)
+def _is_meant(known: Attachment, ensemble: str | None, clients_id: str | None) -> bool:
+    return known.is_for(ensemble) and clients_id in (None, known.plan.clients_id)
 
 
 def _is_current(plan: Plan, worker_id: bytes) -> bool:
@@ -284,7 +324,7 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
     found = _attachments.get(name)
     if (
         found is not None
-        and found.plan.ensemble == ensemble
+        and (found.plan.ensemble == ensemble or ensemble in found.relatives)
         and clients_id is None
         and not _stand_ins
         and found.is_usable()
@@ -295,6 +335,8 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
         if not ray.is_initialized():
             raise ConfigurationError("Ray is not initialized here: call ray.init() or concoord.init() first.")
         if records.find_record(name).is_ending:
+            if (known := _attachments.get(name)) is not None and known.client.tracker.is_recovered:
+                raise known.client.tracker.closed_error(may_have_run=False)
             raise ConfigurationError(
                 f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
             )
@@ -314,19 +356,23 @@ def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachm
         attachment = attachment_to(name)
         try:
             return attachment, attachment.client.call(question, readonly=readonly)
-        except NoSuchObject:
+        except (NoSuchObject, QuorumLost):
             if not attachment.client.is_gone or _stand_ins:
                 raise
 
 
-def detach(name: str) -> None:
+def detach(name: str, following: str = "") -> None:
     """Close this process's connection to an ensemble that is about to be stopped.
 
-    Unfinished calls fail with an error that says that the ensemble was shut down.
+    Unfinished calls fail with an error that says that the ensemble was shut down, or that the ensemble with the id
+    ``following`` replaces it.
     """
     with _lock:
         known = _attachments.pop(name, None)
+        if known is not None and known.client.tracker.last_used:
+            _stopped_here[name] = known.client.tracker.last_used
     if known is not None:
+        known.client.tracker.replaced_by(following)
         known.client.tracker.is_gone = True
         known.client.close()
 

@@ -54,6 +54,7 @@ from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
@@ -202,7 +203,8 @@ def _plan_of(
         text = "%r keeps its history for %g s as the archive's owner does, and not only for the %g s given here"
         logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
         config = replace(config, archive_retention_s=step.least_retention_s)
-    ensemble, run_id = step.ensemble or uuid.uuid4().hex, records.new_run_id()
+    ensemble = step.ensemble or (uuid.uuid4().hex if last is None else recovered_id(last.owner.ensemble))
+    run_id = records.new_run_id()
     history = f"{ensemble}.{run_id}" if step.ensemble else ""
     return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, history, cluster)
 

@@ -27,7 +27,7 @@ from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.placement import Layout, Observed, PendingResize
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.records import Phase, Plan, Run
-from concoord_ray.cluster.restoring import OnProgress, Restored, restored, unobserved
+from concoord_ray.cluster.restoring import OnProgress, Restored, restored, retry_missing_code, unobserved
 from concoord_ray.config import MAX_MEMBERS, Config
 from concoord_ray.errors import (
     ArchiveUnavailable,
@@ -148,6 +148,8 @@ def build(
     if not records.mark_running(plan):
         destroy(plan)
         raise _stopped(plan)
+    if state is not None and state.has_quarantines:
+        retry_missing_code(attachment_to(plan.name, plan.ensemble).client)
     return state
 
 
@@ -227,7 +229,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
         return
     actors.kill(plan.liaison_name)
     actors.kill(plan.reconciler_name)
-    gateways = _announce_shutdown(plan)
+    gateways = _announce_shutdown(plan, following and following.plan)
     if plan.config.archive and following is None:
         ownership.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:
@@ -249,7 +251,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
 def remove_succeeded(old: Plan, new: Plan) -> None:
     """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
     actors.kill(old.reconciler_name)
-    gateways = [] if old.clients_id == new.clients_id else _announce_shutdown(old)
+    gateways = [] if old.clients_id == new.clients_id else _announce_shutdown(old, new)
     actors.delete_scratch(old)
     actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     sweep(old.name)
@@ -273,7 +275,7 @@ def sweep(name: str) -> None:
         ray.util.remove_placement_group(group)
 
 
-def _announce_shutdown(plan: Plan) -> list[Any]:
+def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
     """Have the gateways tell waiting callers that the ensemble is gone. Return the gateways that did so in time.
 
     Gateways of lost nodes are not waited for.
@@ -284,7 +286,7 @@ def _announce_shutdown(plan: Plan) -> list[Any]:
         with contextlib.suppress(ValueError):  # Another process stops the ensemble too.
             gateway = ray.get_actor(plan.actor_name(role, node), namespace=records.NAMESPACE)
             if node in nodes:
-                leaving[gateway.leave.remote()] = gateway
+                leaving[gateway.leave.remote("" if following is None else following.ensemble)] = gateway
     return [leaving[ref] for ref in actors.wait(list(leaving), _LEAVE_TIMEOUT_S)]
 
 

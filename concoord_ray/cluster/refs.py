@@ -38,7 +38,7 @@ from concoord_ray.cluster.attachment import Attachment
 from concoord_ray.cluster.lifelines import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.values import encode, family_keys
+from concoord_ray.pickling.values import check_ensemble, encode, family_keys
 from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import IN_TASK
@@ -215,6 +215,7 @@ def _begin_with_values(
         try:
             results, key = prepare([future.result() for future in futures])
             values = tuple(encode(each, handles) for each in results)
+            check_ensemble(handles, client.boot.name)
         except BaseException as error:  # Whatever the task raised, or the pickling of its value.
             cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
             client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))

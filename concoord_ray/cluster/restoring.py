@@ -10,7 +10,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import ray
@@ -18,11 +18,13 @@ import ray
 from concoord_ray.archive.chain import time_text
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, Quarantined
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import ListMissingCode, Resume
 from concoord_ray.protocol.saved import SavedState
 
 if TYPE_CHECKING:
+    from concoord_ray.client.client import Client
     from concoord_ray.machine.state_machine import StateMachine
 
 logger = logging.getLogger(__name__)
@@ -54,6 +56,8 @@ class Restored(NamedTuple):
     next_slot: int
     #: The wall time of the state's last slot, 0 if there is no such slot.
     wall_ns: int
+    #: Whether any object is quarantined.
+    has_quarantines: bool = False
 
     @property
     def end(self) -> str:
@@ -72,7 +76,28 @@ def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress
     machine = unloaded(SavedState.of(replayed(plan, index, saved, until_s, progress)) if saved.values else saved)
     for each in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, each)
-    return Restored(machine.moved_to(plan.ensemble), machine.next_slot, machine.state.wall_ns)
+    seed = machine.moved_to(plan.ensemble, plan.generation)
+    return Restored(seed, machine.next_slot, machine.state.wall_ns, bool(machine.quarantined))
+
+
+def retry_missing_code(client: Client) -> None:
+    """Resume the objects that were quarantined for missing code, since a run that has just started may have it.
+
+    Each attempt is an ordinary ``Resume`` in the log. If it fails, the object stays as it is, with its kept calls. A
+    failure costs the replicas a rollback, so the other objects with the same cause are not tried then.
+    """
+    name = client.boot.name
+    try:
+        for object_ids in client.call(ListMissingCode(), readonly=True):
+            try:
+                for object_id in object_ids:
+                    with suppress(NoSuchObject):  # It was deleted meanwhile.
+                        client.call(Resume(object_id))
+                logger.warning("%r has resumed %d objects whose code was missing", name, len(object_ids))
+            except Quarantined as error:
+                logger.info("%r has tried missing code again: %s", name, error)
+    except ConcoordError as error:
+        logger.warning("%r has not tried its missing code again; concoord.resume does that: %s", name, error)
 
 
 def unloaded(saved: SavedState) -> StateMachine:

@@ -11,6 +11,8 @@ from concoord_ray.protocol.commands import (
     Call,
     Command,
     DescribeObject,
+    KeptUntil,
+    ListMissingCode,
     ListObjects,
     ListUses,
     ListWaits,
@@ -69,6 +71,25 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
     return state.objects.describe(command, state.sessions.values())
 
 
+def _kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
+    """A recovery into the past may have skipped the client's ensemble. The time of the last recovery applies then."""
+    kept = state.kept_until_ns
+    return value(kept.get(command.ensemble, next(reversed(kept.values()), 0)))
+
+
+def _list_missing_code(state: ReplicatedState, _: ListMissingCode) -> Answer:
+    """Leave out a frozen group that has a suspended object: resuming the group would end that quarantine too."""
+    cases = state.quarantines.cases
+    records = list(filter(None, map(state.objects.record, cases)))
+    barred = {cases[each.info.object_id].component for each in records if each.suspension and each.group.frozen}
+    by_cause: dict[str, dict[int, int]] = {}
+    for object_id in (each.info.object_id for each in records):
+        case = cases[object_id]
+        if case.verdict.is_missing_code and case.component not in barred:
+            by_cause.setdefault(case.verdict.cause, {}).setdefault(case.component, object_id)
+    return value([list(each.values()) for each in by_cause.values()])
+
+
 def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
     text = (
         f"{command.method} is not @readonly, and was not executed. If the object was upgraded, get a new handle with "
@@ -80,6 +101,8 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
     ListObjects: _list_objects,
+    KeptUntil: _kept_until,
+    ListMissingCode: _list_missing_code,
     ListUses: _list_uses,
     ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
     DescribeObject: _describe,

@@ -96,6 +96,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The objects of users' classes whose code has run since the last ``DigestReport``, and when to compare them.
     uncompared: dict[int, None] = {}
     compare_at_ns: int | None = None
+    #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
+    kept_until_ns: dict[str, int] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

@@ -11,6 +11,7 @@ free permit is granted it, however short its timeout was.
 from __future__ import annotations
 
 import sys
+import zlib
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, get_args
 
@@ -92,6 +93,8 @@ from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
+#: How many recoveries the state remembers.
+_RECOVERIES_KEPT = 100
 _OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 #: Executes a command, given its session and seq. Returns the answer, or None if the call is parked or answered already.
@@ -551,14 +554,22 @@ class StateMachine:
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 
-    def moved_to(self, ensemble: str) -> bytes:
+    def moved_to(self, ensemble: str, generation: int = 0) -> bytes:
         """Rewrite this state for a start of ``ensemble``, without stop-sign and size, and return a snapshot of it.
 
         If ``ensemble`` is a different ensemble, no process can renew the sessions there, so their leases are set to 0.
+        Handles of objects that were created after this state may still exist. So new objects get ids that begin at the
+        new ``generation``, as fencing tokens do. A random gap sets them apart even if a wrong clock repeats it.
         """
         state = self.state
-        for session in state.sessions.values() if ensemble != state.ensemble else ():
-            session.ttl_ns = 0
+        if ensemble != state.ensemble:
+            for session in state.sessions.values():
+                session.ttl_ns = 0
+            gap = zlib.crc32(ensemble.encode()) % (1 << GENERATION_SHIFT - 1)
+            state.objects.next_id = max(state.objects.next_id, generation << GENERATION_SHIFT) + gap
+            state.kept_until_ns = dict(
+                [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)][-_RECOVERIES_KEPT:]
+            )
         state.keys.move(state.ensemble, ensemble)
         state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
         return bytes(self.snapshot())

@@ -97,6 +97,9 @@ class MissingCode(ImportError):
     what = why = ""
 
 
+OF_ANOTHER_ENSEMBLE = "A handle of another ensemble was given as an argument; objects share only within one."
+
+
 class Reference:
     """Base of all handles of replicated objects; a handle is encoded as the id of its object."""
 
@@ -105,6 +108,19 @@ class Reference:
     def concoord_reference(self) -> tuple[str, int | FamilyKey]:
         """Return (ensemble id, object id). The handle for a key of a family has that key in place of an id."""
         raise TypeError(f"{type(self).__name__} does not say which object it stands for")
+
+    def concoord_ensemble_name(self) -> str:
+        """Return the name of the object's ensemble; empty if that is unknown."""
+        return ""
+
+
+def check_ensemble(handles: Iterable[Reference], name: str) -> None:
+    """Raise ValueError if one of the ``handles`` in a call's arguments is not of the ensemble called ``name``.
+
+    The replicas cannot tell if that ensemble is a copy, which was recovered under another name.
+    """
+    if any(handle.concoord_ensemble_name() not in ("", name) for handle in handles):
+        raise ValueError(OF_ANOTHER_ENSEMBLE)
 
 
 def family_keys(handles: Iterable[Reference], known: tuple[FamilyKey, ...] = ()) -> tuple[FamilyKey, ...]:

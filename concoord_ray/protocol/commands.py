@@ -472,6 +472,16 @@ class Flush(_Command, frozen=True, array_like=True, tag=47):
     """
 
 
+class KeptUntil(_Command, frozen=True, array_like=True, tag=70):
+    """Read: return the wall time up to which recoveries have kept the state that a client of ``ensemble`` has seen."""
+
+    ensemble: str
+
+
+class ListMissingCode(_Command, frozen=True, array_like=True, tag=71):
+    """Read: return the ids of the objects that are quarantined only for missing code, in one list for each cause."""
+
+
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
     """End a Ray task of the entry's own session (Rule R5).
 
@@ -623,6 +633,8 @@ Command = Union[
     Lookup,
     ListObjects,
     Flush,
+    KeptUntil,
+    ListMissingCode,
     EndTask,
     Resize,
     Construct,

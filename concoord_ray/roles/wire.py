@@ -92,6 +92,9 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
 class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):
     """Gateway to client: the ensemble is being shut down, so end your calls."""
 
+    #: The id of the ensemble that takes its name; empty if none does.
+    following: str = ""
+
 
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,

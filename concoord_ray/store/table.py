@@ -2,7 +2,7 @@
 
 Invariants:
 
-- An object's id is never used twice. Its name is free again once the object is deleted.
+- An object's id is never used twice, not even after a recovery. Its name is free again once the object is deleted.
 - Every call has an answer that is the same on every replica, and the log moves on. That holds even if the method
   raises, its result cannot be pickled, or its arguments cannot be decoded. Changes that a method made before it raised
   remain, as with an ordinary Python object.
@@ -51,6 +51,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.families import FamilyKey, keyed_name
+from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import (
@@ -568,7 +569,7 @@ class ObjectTable:
             if not isinstance(object_id, int):
                 record = self.keyed(object_id)
                 object_id = object_id[0] if record is None else record.info.object_id
-                if record is None and ensemble == self._ensemble:
+                if record is None and are_related(ensemble, self._ensemble):
                     raise NoSuchObject("The handle given as an argument is of a key whose object was deleted.")
             instance = self.instance(ensemble, object_id)
             given.append(object_id)
@@ -761,8 +762,8 @@ class ObjectTable:
         The call is refused if that object is frozen, suspended or not loaded. As an exception, a call that gives back a
         grant may have a suspended object as an argument.
         """
-        if ensemble != self._ensemble:
-            raise ValueError("A handle of another ensemble was given as an argument; objects share only within one.")
+        if not are_related(ensemble, self._ensemble):
+            raise ValueError(values.OF_ANOTHER_ENSEMBLE)
         record = self._objects.get(object_id)
         if record is None:
             raise NoSuchObject(f"The handle given as an argument is of object {object_id}, which was deleted.")
@@ -795,7 +796,8 @@ def _unusable(object_id: int, record: Record | None) -> Answer:
 
 def no_such_id(object_id: int) -> Answer:
     """Return the refusal for an id that no object has."""
-    return refuse(NoSuchObject(f"The object with id {object_id} does not exist, or was deleted."))
+    text = f"The object with id {object_id} does not exist: it was deleted, or is newer than a recovered state."
+    return refuse(NoSuchObject(text))
 
 
 def _sendable(instance: Any, operator: str, result: Any) -> Any:

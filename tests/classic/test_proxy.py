@@ -22,7 +22,14 @@ from concoord_ray import objects
 from concoord_ray.classic import proxy
 from concoord_ray.classic.proxy import Proxy, connect
 from concoord_ray.classic.ticket import Endpoint
-from concoord_ray.errors import ConfigurationError, IdempotencyError, NoSuchObject, OutcomeUnknown
+from concoord_ray.errors import (
+    ConfigurationError,
+    GrantLost,
+    IdempotencyError,
+    NoSuchObject,
+    OutcomeUnknown,
+    SessionExpired,
+)
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import About, ObjectInfo
 from concoord_ray.runtime.context import executing
@@ -291,6 +298,44 @@ def test_a_proxy_switches_to_the_ensemble_that_replaces_the_first() -> None:
                 waiting.result(PATIENCE_S)
             assert repr(semaphore) == "<DSemaphore count=5>"
         first.ensemble.start(Role.REPLICA, 0)
+
+
+@contextlib.contextmanager
+def passed_on(first: Served, *, is_recovery: bool) -> Iterator[None]:
+    """Have other members go on with the state, behind the same address."""
+    with members(after=first.ensemble, is_recovery=is_recovery) as following:
+        first.endpoint.close()
+        first.ensemble.stop(Role.REPLICA, 0)
+        first.ensemble.stop(Role.REGISTRY, 0)
+        with contextlib.closing(Served(following, None, first.port).endpoint):
+            yield
+            proxy._close_all()
+
+
+def test_a_proxy_keeps_its_session_through_a_hand_over() -> None:
+    with serving(objects.Semaphore, 1) as first:
+        semaphore = Semaphore(first.where)
+        semaphore.acquire()
+        waiting = semaphore._concoord_submit("acquire", (), {})
+        semaphore._concoord_call("inspect", (), {})
+        with passed_on(first, is_recovery=False):
+            semaphore.release()
+            assert waiting.result(PATIENCE_S) is True
+
+
+def test_a_proxy_reports_a_sudden_loss_once_and_goes_on() -> None:
+    with serving(objects.Lock) as first, contextlib.ExitStack() as block:
+        lock, client = Proxy(first.where), connect(first.where).client
+        block.enter_context(lock)
+        with passed_on(first, is_recovery=True):
+            until(lambda: client.is_gone)
+            with pytest.raises(GrantLost, match="sudden loss"):
+                block.close()
+            assert "Expired" not in repr(lock)
+            with pytest.raises(SessionExpired, match=r"kept up to 20\d\d-"), lock:
+                pass
+            with lock:
+                pass
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")

@@ -37,7 +37,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
     encode_plain,
 )
-from concoord_ray.protocol.messages import Busy, Leading, NotLeader, Reply, Request
+from concoord_ray.protocol.messages import Busy, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.roles.wire import Serving, WatchProcess, WireMessage
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 
@@ -444,3 +444,23 @@ def test_closing_a_client_fails_reads_with_session_expired(sent: Sent) -> None:
     process.tracker.abandon()
     with pytest.raises(SessionExpired):
         call.result()
+
+
+# A recovery.
+
+
+def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left(process: Process) -> None:
+    def answer_question() -> None:
+        ((_, question),) = process.taken()
+        assert isinstance(question, Read)
+        process.answer(question.entry.seq, 86_400 * 10**9)
+
+    process.tracker.former, process.tracker.must_report_recovery = "the lost ensemble", True
+    process.tracker.cancel(process.begin())
+    answer_question()
+    told = process.begin()
+    answer_question()
+    with pytest.raises(SessionExpired, match="kept up to 1970-01-02T00:00:00"):
+        told.result()
+    process.begin()
+    assert process.commands() == [(1, acquire("1"))]

@@ -198,12 +198,16 @@ def take_token() -> int:
 
 
 def is_fenced() -> bool:
-    """Return whether the handle of ``take_token`` is known to be of an ensemble that is gone."""
+    """Return whether the handle of ``take_token`` has reported the loss."""
     try:
         kept["fenced"].locked()
     except concoord.ConcoordError as error:
-        return isinstance(error, concoord.NoSuchObject)
+        return isinstance(error, concoord.SessionExpired)
     return False
+
+
+def is_still_locked() -> bool:
+    return bool(kept["fenced"].locked())
 
 
 def is_guest() -> bool:
@@ -212,6 +216,19 @@ def is_guest() -> bool:
     except concoord.ConfigurationError:
         return False
     return status.is_healthy and status.is_guest
+
+
+class NeedsLibrary:
+    """Its constructor imports what no cluster has."""
+
+    def __init__(self) -> None:
+        import a_library_of_green  # type: ignore[import-not-found]  # noqa: F401
+
+    def use(self) -> None: ...
+
+
+def create_without_library() -> None:
+    concoord.replicated(NeedsLibrary).remote()
 
 
 def resize() -> None:

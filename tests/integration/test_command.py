@@ -83,7 +83,9 @@ def test_commands_back_up_resize_and_recover_an_ensemble(cluster: str, tmp_path:
         assert "--force" in refused.stderr
         again = command(cluster, "recover", "--name", "kept", "--source", copy, "--force")
         assert "Ensemble 'kept' runs again, as " in again.stdout, again.stderr
-        assert concoord.get("hits", ensemble="kept").getvalue() == 1, "the backup is of before the second call"
+        with pytest.raises(concoord.SessionExpired, match="kept up to"):
+            counter.getvalue()
+        assert counter.getvalue() == 1, "the backup is of before the second call"
     finally:
         command(cluster, "shutdown", "--name", "kept")
 

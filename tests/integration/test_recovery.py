@@ -40,10 +40,11 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
         new = concoord.recover(old.name)
     assert "whatever was acknowledged after that is lost" in caplog.text
     assert new.id != old.id
-    with pytest.raises(concoord.NoSuchObject):
+    with pytest.raises(concoord.SessionExpired, match="kept up to"):
         counter.getvalue()
     again = concoord.get("c", ensemble=new.name)
-    assert again.getvalue() in (20, 21)  # The call that failed may have been applied.
+    assert again == counter
+    assert counter.getvalue() in (20, 21)  # The call that failed may have been applied.
     # The lock's holder belonged to the lost ensemble.
     now = concoord.get("l", ensemble=new.name).acquire_fenced(timeout=30)
     assert now > token + (1 << 39)
@@ -67,10 +68,10 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     assert ray.wait([*parked, lost, *unsent, read], timeout=2.0)[0] == []
     concoord.recover(old.name)
     for ref in parked:
-        with pytest.raises(concoord.OutcomeUnknown, match=r"concoord\.get"):
+        with pytest.raises(concoord.OutcomeUnknown, match="recovery"):
             ray.get(ref, timeout=PATIENCE_S)
     for unmade in (*unsent, read):
-        with pytest.raises(concoord.NoSuchObject, match=r"concoord\.get"):
+        with pytest.raises(concoord.QuorumLost, match="a retry is safe"):
             ray.get(unmade, timeout=PATIENCE_S)
     assert ray.get(lost, timeout=PATIENCE_S) is True
     assert concoord.get("c", ensemble=old.name).increment() == 1

@@ -5,10 +5,13 @@ Ray actors and drivers live long, and need no restart for this.
 
 from __future__ import annotations
 
+import asyncio
+import pickle
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +68,9 @@ class Resident:
         assert self.failed
         return [repr(error) for error in self.failed if not isinstance(error, concoord.ConcoordError)]
 
+    def expiries(self) -> int:
+        return sum(isinstance(error, concoord.SessionExpired) for error in self.failed)
+
     def told_so_far(self) -> list[BaseException | bool]:
         return self.told
 
@@ -114,15 +120,17 @@ def resident(own_ensemble: MakeEnsemble) -> Iterator[Any]:
         kill(actor)
 
 
-def check(resident: Any, value: int, handle: Any) -> None:
+def check(resident: Any, value: int, handle: Any, *, is_recovery: bool) -> None:
     """Check an old process's view of the new ensemble, whose counter stands at ``value``."""
     asked_s = time.monotonic()
     assert ray.get(resident.names.remote(), timeout=PATIENCE_S) == ["counter", "semaphore", "lock"]
+    if is_recovery:
+        until(lambda: ray.get(resident.expiries.remote(), timeout=PATIENCE_S))
     assert ray.get(resident.get_again.remote(), timeout=PATIENCE_S) == value + 1
     print(f"found again after {time.monotonic() - asked_s:.2f} s")  # noqa: T201
     assert ray.get(resident.use.remote(handle), timeout=PATIENCE_S) == value + 2
     told = ray.get(resident.use_old_handles.remote(), timeout=PATIENCE_S)
-    assert [type(error) for error in told] == [concoord.NoSuchObject] * 3
+    assert [type(error) for error in told] == ([] if is_recovery else [concoord.NoSuchObject] * 3)
     assert all("concoord.get" in str(error) for error in told)
     waited = until(lambda: len(found := ray.get(resident.told_so_far.remote(), timeout=PATIENCE_S)) == 3 and found)
     assert waited
@@ -134,13 +142,73 @@ def check(resident: Any, value: int, handle: Any) -> None:
     assert parked.startswith("RayTaskError(OutcomeUnknown)")
     assert "concoord.get" in parked
     assert ray.get(resident.strange_errors.remote(), timeout=3 * PATIENCE_S) == []
+    assert ray.get(resident.expiries.remote(), timeout=PATIENCE_S) == int(is_recovery)
 
 
 def test_a_process_finds_the_new_ensemble_after_recover(resident: Any, tmp_path: Path) -> None:
     concoord.backup(tmp_path / "backup", "replaced")
     concoord.shutdown("replaced")
     new = concoord.recover("replaced", source=tmp_path / "backup", force=True, **SMALL)
-    check(resident, 1, concoord.get("counter", ensemble=new.name))
+    check(resident, 1, concoord.get("counter", ensemble=new.name), is_recovery=True)
+
+
+class BoxState:
+    """It keeps what it is given."""
+
+    def __init__(self) -> None:
+        self.content: Any = None
+
+    def put(self, content: Any) -> None:
+        self.content = content
+
+    def take(self) -> Any:
+        return self.content
+
+
+Box = concoord.replicated(BoxState)
+
+
+def test_handles_outlive_recoveries_and_reach_only_their_own_objects(
+    own_ensemble: MakeEnsemble, tmp_path: Path
+) -> None:
+    name = own_ensemble("replaced", **SMALL).name
+    counter: Any = concoord.Counter.options(name="counter", ensemble=name).remote(0)
+    unnamed, box = concoord.Counter.options(ensemble=name).remote(7), Box.options(name="box", ensemble=name).remote()
+    users = concoord.Counter.options(name="users", ensemble=name).keyed(0)
+    table = concoord.Map.options(name="table", ensemble=name).remote()
+    lock = concoord.Lock.options(name="lock", ensemble=name).remote()
+    users[1].increment()
+    box.put(unnamed)
+    concoord.backup(tmp_path / "first", name)
+    lost, watch = concoord.Counter.options(name="late", ensemble=name).remote(0), table.watch()
+    pickled, unread = pickle.dumps(counter), box.take.remote()
+    counter.increment()
+
+    with pytest.raises(concoord.GrantLost, match="recovery"), lock:
+        concoord.recover(name, source=tmp_path / "first", force=True)
+    late = concoord.Counter.options(name="late", ensemble=name).remote(100)
+    with pytest.raises(concoord.SessionExpired, match=r"kept up to 20\d\d-"):
+        asyncio.run(counter.increment.aio())
+    assert (counter.increment(), ray.get(users[1].increment.remote()), pickle.loads(pickled).getvalue()) == (1, 2, 1)
+    assert {counter, unnamed} == {concoord.get("counter", ensemble=name), box.take()}
+    assert ray.get(unread).increment() == 8
+    box.put(users[1])
+    with lock, pytest.raises(concoord.HistoryLost):
+        next(watch)
+    for use in (lost.increment, partial(box.put, lost), partial(concoord.delete, lost)):
+        with pytest.raises(concoord.NoSuchObject):
+            use()
+    assert (late.getvalue(), late == lost) == (100, False)
+
+    of_second = concoord.get("counter", ensemble=name)
+    concoord.recover(name, source=tmp_path / "first", force=True)  # The second ensemble is no ancestor of this one.
+    concoord.Counter.options(name="late", ensemble=name).remote(200)
+    with pytest.raises(concoord.SessionExpired):
+        ray.get(of_second.increment.remote())
+    assert (of_second.increment(), counter.increment()) == (1, 2)
+    for handle in (lost, late):
+        with pytest.raises(concoord.NoSuchObject):
+            handle.getvalue()
 
 
 def test_a_process_finds_the_new_ensemble_after_shutdown_and_init(resident: Any, own_ensemble: MakeEnsemble) -> None:
@@ -149,7 +217,7 @@ def test_a_process_finds_the_new_ensemble_after_shutdown_and_init(resident: Any,
     counter = concoord.Counter.options(name="counter", ensemble=new.name).remote(10)
     concoord.Semaphore.options(name="semaphore", ensemble=new.name).remote(0)
     concoord.Lock.options(name="lock", ensemble=new.name).remote()
-    check(resident, 10, counter)
+    check(resident, 10, counter, is_recovery=False)
 
 
 def test_a_ref_that_is_made_during_a_shutdown_ends_with_our_error(

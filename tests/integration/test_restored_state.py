@@ -150,6 +150,25 @@ def test_status_names_an_object_that_cannot_be_restored_until_it_can(
     until(lambda: now().fault is None and (now().applied_slot or 0) >= reached)
 
 
+def test_each_start_tries_missing_code_again(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    name, obstacle, settings = "delicate", tmp_path / "obstacle", {"acceptors": 1, "replicas": 1}
+    own_ensemble(name, storage=str(tmp_path / "data"), **settings)
+    counter = Delicate.options(name="counter", ensemble=name).remote(str(obstacle))
+    counter.increment()
+    concoord.shutdown(name)
+    obstacle.touch()
+    own_ensemble(name, storage=str(tmp_path / "data"), **settings)
+    with pytest.raises(concoord.Quarantined, match="in the way"):
+        counter.increment()
+    concoord.backup(tmp_path / "backup", name)
+    concoord.shutdown(name)
+    obstacle.unlink()
+    own_ensemble(name, storage=str(tmp_path / "data"), **settings)
+    assert counter.increment() == 2
+    concoord.recover(name, source=tmp_path / "backup", force=True)
+    assert concoord.get("counter", ensemble=name).increment() == 2
+
+
 class TurnsState:
     def __init__(self) -> None:
         self.given = 0

@@ -56,6 +56,8 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     for operation, arguments in ((concoord.backup, [tmp_path / "backup"]), (sides.resize, [])):
         with pytest.raises(AssertionError, match="runs in another cluster"):
             green(operation, *arguments)
+    with pytest.raises(AssertionError, match=r"ModuleNotFoundError: .*of_green.*take_over\(\).*init --take-over"):
+        green(sides.create_without_library)
     blue(sides.start_load, str(tmp_path / "blue"))
     green(sides.start_load, str(tmp_path / "green"))
     await_progress(green)
@@ -124,6 +126,7 @@ def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Sid
         assert green(sides.take_token) > old_token
     until(lambda: blue(sides.is_fenced), sides.PATIENCE_S, 0.5)
     until(lambda: blue(sides.is_guest), sides.PATIENCE_S, 0.5)
+    assert blue(sides.is_still_locked)
     assert blue(concoord.status).id == green(concoord.status).id
     until(lambda: green(sides.is_owner))
 

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import Batch, Entry, Resume, Verdict, decode_batch, encode_message
+from concoord_ray.protocol.commands import Batch, Entry, ListMissingCode, Resume, Verdict, decode_batch, encode_message
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.replay import replay
-from tests.machine.log import SECOND_NS, Client, Log, calling, refused
+from tests.machine.log import SECOND_NS, Client, Log, calling, refused, result
 
 BOOT = Boot("new", "another", b"", Config(), Role.REPLICA, 0, "concoord")
 
@@ -107,8 +107,15 @@ def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its
     assert client.call(sound, "add") == 4
     assert refused(client.ask(calling(fragile, "add"))) == "Quarantined"
     (tmp_path / "deadly").unlink()
+    assert missing_code(client) == []
     client.ask(Resume(fragile))
     assert client.call(fragile, "add") == 4
+
+
+def missing_code(client: Client) -> object:
+    reply = client.log.machines[0].read(Entry(client.session, -1, (), encode_message(ListMissingCode())))
+    assert reply is not None
+    return result(reply)
 
 
 def test_a_verdict_beyond_the_time_to_stop_at_still_skips_its_call(log: RecordedLog) -> None:

@@ -23,6 +23,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.archiver import run_info
 from concoord_ray.roles.directory import Boot, Directory, HostInfo
@@ -43,12 +44,25 @@ _ROLES: dict[Role, Any] = {
 class Members:
     """The members and a client of an ensemble. Implements ``roles.directory.Discovery`` for them."""
 
-    def __init__(self, name: str = "here", *, acceptors: int = 1, replicas: int = 1, **settings: Any) -> None:
+    def __init__(
+        self,
+        name: str = "here",
+        *,
+        acceptors: int = 1,
+        replicas: int = 1,
+        after: Members | None = None,
+        is_recovery: bool = False,
+        **settings: Any,
+    ) -> None:
+        """Start empty, or with the state of ``after``: as after a hand-over, or with ``is_recovery`` a sudden loss."""
         self.config = Config(acceptors=acceptors, replicas=replicas, **settings)
         self.name = name
         self.ensemble = os.urandom(16).hex()
         self.scratch = tempfile.TemporaryDirectory(prefix="concoord-members-")
         self._secret = os.urandom(32)
+        if after is not None:
+            self.ensemble = recovered_id(after.ensemble) if is_recovery else after.ensemble
+            self._secret = self._secret if is_recovery else after._secret
         self._loop = asyncio.new_event_loop()
         self._threads = ThreadPoolExecutor()
         self._loop.set_default_executor(self._threads)
@@ -62,14 +76,22 @@ class Members:
         voters = tuple(self.roles[Role.ACCEPTOR, index].participant.me for index in range(acceptors))
         if self.config.archive:
             assert Chain(self.config.archive, name).claim(run_info(self.boot(Role.REPLICA, 0)), None)
-        self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas))))
+        first_slot = 0
+        if after is not None:
+            state = after.state()
+            first_slot, seed = state.next_slot, state.moved_to(self.ensemble, 1)
+            for index in range(replicas):
+                self._run(self.roles[Role.REPLICA, index].seed(seed))
+        self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas)), first_slot))
         self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")
         self.client.learn(self.directory())
         self.client.start()
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the start parameters of a member or client."""
-        return Boot(self.name, self.ensemble, self._secret, self.config, role, index, "concoord", run_id="first")
+        return Boot(
+            self.name, self.ensemble, self._secret, self.config, role, index, "concoord", run_id=self.scratch.name[-8:]
+        )
 
     def start(self, role: Role, index: int) -> None:
         """Start a member, also in the place of one that was stopped."""

@@ -116,7 +116,7 @@ class Cluster:
     def all_names(self, name: str) -> list[str]:
         return sorted(actor for actor in self.running if actor.startswith(f"{name}:"))
 
-    def take_leave(self, plan: Plan) -> list[Any]:
+    def take_leave(self, plan: Plan, following: Plan | None) -> list[Any]:
         self.reach("leave")
         return []
 
@@ -143,6 +143,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
         environment, "reconciler_of", lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: it.reach("woken")))
     )
     monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
+    monkeypatch.setattr(ensemble, "retry_missing_code", lambda _: None)
     monkeypatch.setattr(actors, "describe", it.describe)
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
     monkeypatch.setattr(actors, "seed", it.seed)
@@ -157,7 +158,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     monkeypatch.setattr(wishes, "detach", lambda _: None)
     for module in (ensemble, recovery):
-        monkeypatch.setattr(module, "detach", lambda _: None)
+        monkeypatch.setattr(module, "detach", lambda *_: None)
         monkeypatch.setattr(
             module, "attachment_to", lambda name, *_: SimpleNamespace(client=client, plan=records.find_plan(name))
         )

@@ -260,7 +260,7 @@ def test_it_is_soon_said_why_there_is_no_leader(
             assert timeout_s < 15
             raise error
 
-    client = SimpleNamespace(wait_until_open=wait_until_open, call=lambda *_, **__: None)
+    client = SimpleNamespace(is_gone=False, wait_until_open=wait_until_open, call=lambda *_, **__: None)
     monkeypatch.setattr(ensemble, "attachment_to", lambda *_: SimpleNamespace(client=client))
     ensemble.init("here")
     assert caplog.text.count("its acceptors are gone") == 1

@@ -1,0 +1,55 @@
+"""Ids and times in the states that recoveries lead to."""
+
+from __future__ import annotations
+
+import pytest
+
+from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Counter
+from concoord_ray.protocol.commands import Entry, KeptUntil, encode_message
+from concoord_ray.protocol.lineage import recovered_id
+from tests.machine.log import Log, result
+
+FIRST = "0123456789abcdef" * 2
+
+
+def moved(snapshot: bytes, before: str, after: str, generation: int) -> StateMachine:
+    old, new = StateMachine(before), StateMachine(after)
+    old.restore(snapshot, load=False)
+    new.restore(old.moved_to(after, generation))
+    return new
+
+
+@pytest.fixture
+def log() -> Log:
+    log = Log()
+    log.machines = [StateMachine(FIRST), StateMachine(FIRST)]
+    log.open().create(Counter)
+    return log
+
+
+@pytest.mark.parametrize("generation", [5, 6])
+def test_two_recoveries_of_one_state_have_no_new_id_in_common(log: Log, generation: int) -> None:
+    snapshot = bytes(log.machines[0].snapshot())
+    one, other = (
+        moved(snapshot, FIRST, FIRST[:16] + "a" * 16, 5),
+        moved(snapshot, FIRST, FIRST[:16] + "b" * 16, generation),
+    )
+    first, second, third = sorted(each.objects.next_id for each in (log.machines[0], one, other))
+    assert min(second - first, third - second) > 1_000_000
+
+
+def test_a_hand_over_skips_no_ids_and_is_no_recovery(log: Log) -> None:
+    same = moved(bytes(log.machines[0].snapshot()), FIRST, FIRST, 5)
+    assert (same.objects.next_id, same.state.kept_until_ns) == (2, {})
+
+
+def test_a_process_that_has_missed_several_losses_learns_of_the_first(log: Log) -> None:
+    second_id, third_id, first_end_ns = recovered_id(FIRST), recovered_id(FIRST), log.time_ns
+    log.machines = [moved(bytes(each.snapshot()), FIRST, second_id, 5) for each in log.machines]
+    log.pass_time(60)
+    third = moved(bytes(log.machines[0].snapshot()), second_id, third_id, 6)
+    for ensemble, kept_until_ns in ((FIRST, first_end_ns), (second_id, log.time_ns), ("a sibling", log.time_ns)):
+        reply = third.read(Entry(1, -1, (), encode_message(KeptUntil(ensemble))))
+        assert reply is not None
+        assert result(reply) == kept_until_ns
