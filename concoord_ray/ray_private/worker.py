@@ -446,13 +446,14 @@ class OwnRefs:
         """
         found, buffer = self._context.serialize(value), None
         stored = StoredValue(key, self._address, found.metadata, value if type(value) is bytes else found.to_bytes())
+        failures = ray.exceptions.RayError, *signs_of_change()
         try:
             storing, until_s = store(stored), time.monotonic() + _STORE_WITHIN_S
             while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
                 pass
             ray.get(storing, timeout=0)
             buffer = self._core.get_if_local([self._unresolved[key]])[0].data
-        except (ray.exceptions.RayError, *signs_of_change()) as error:
+        except failures as error:
             logger.info("a result is not put into the object store: %r", error)
         self._stored[key] = buffer, kept
         if self._releaser is None:
