@@ -16,7 +16,6 @@ import functools
 import gc
 import logging
 import os
-import shutil
 import threading
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -336,22 +335,23 @@ def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
     return GatewayRole
 
 
-def _prepare_scratch(boot: Boot, node_id: str) -> str:
-    """Return the folder for this node's data in an ensemble without ``storage=``, or "" if the member needs none.
+def _prepare_scratch(boot: Boot, node_id: str) -> tuple[str, str]:
+    """Return this node's folders on disk and in memory for data without ``storage=``; "" if the member needs none.
 
     A replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
     """
     if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
-        return ""
-    from concoord_ray.disk.scratch import scratch_of, sweep  # noqa: PLC0415  # It would slow every first call.
+        return "", ""
+    from concoord_ray.disk import scratch  # noqa: PLC0415  # It would slow every first call.
 
     ask: Any = ray.nodes  # It has no types.
     nodes = {node["NodeID"]: node for node in ask()}
     session = session_directory(nodes[node_id])
+    memory = scratch.find_shared_memory()
     if boot.role is Role.REPLICA:
         dead = {other for other, node in nodes.items() if not node["Alive"]}
-        threading.Thread(target=sweep, args=(session, dead), name="concoord-sweep", daemon=True).start()
-    return str(scratch_of(session, node_id))
+        threading.Thread(target=scratch.sweep, args=(session, dead, memory), name="concoord-sweep", daemon=True).start()
+    return str(scratch.scratch_of(session, node_id)), memory
 
 
 class RoleActor:
@@ -366,10 +366,12 @@ class RoleActor:
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
         from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
+        from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
         from concoord_ray.roles.precedence import claim_precedence  # noqa: PLC0415
 
         claim_precedence()
+        CONSOLE.take_over()
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
@@ -384,7 +386,7 @@ class RoleActor:
                 context.get_node_id(),
                 os.getpid(),
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
-                await asyncio.to_thread(_prepare_scratch, decoded, context.get_node_id()),
+                *await asyncio.to_thread(_prepare_scratch, decoded, context.get_node_id()),
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
@@ -477,9 +479,11 @@ class RoleActor:
         With ``is_shutdown``, delete the data of all of the run's members on this node.
         """
         await self.stop()
-        if self._host.scratch:  # Errors are expected: members that share a node delete the same files at once.
+        if self._host.scratch:
+            from concoord_ray.disk.scratch import delete  # noqa: PLC0415  # It would slow every first call.
+
             own = self._boot.data_directory(self._host.scratch)
-            await asyncio.to_thread(shutil.rmtree, own.parent if is_shutdown else own, ignore_errors=True)
+            await asyncio.to_thread(delete, own.parent if is_shutdown else own, self._host.shared_memory)
 
     async def save(self, slot: int) -> None:
         """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""

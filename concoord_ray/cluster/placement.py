@@ -513,7 +513,7 @@ def warnings_of(seen: Observed) -> Iterator[str]:
     for report in seen.reports.values():
         if report.data_fault:
             member = f"{report.member.role} {report.member.index}"
-            yield f"{member} has its data only in memory, and loses them with its process: {report.data_fault}."
+            yield f"{member} has its data only in memory, and may lose them with its process: {report.data_fault}."
     best = layout
     while move := _best_move(seen, best):
         best = best.at({move[0]: move[1].id})

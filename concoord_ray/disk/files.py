@@ -310,13 +310,13 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(FileHeader).decode
 
 
-def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, is_synced: bool = True) -> None:
+def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> None:
     """Write ``data``, the snapshot of ``ensemble`` at ``slot``, as a snapshot file. It replaces any file at ``path``.
 
     Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
     """
     with machine_faults(path):
-        replace_file(path, _blocks(file_pieces(data, ensemble=ensemble, slot=slot)), is_synced=is_synced)
+        replace_file(path, blocks_of(file_pieces(data, ensemble=ensemble, slot=slot)))
 
 
 def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int) -> list[bytes]:
@@ -594,7 +594,8 @@ def _renamed_at(path: Path) -> tuple[int, str]:
     return path.stat().st_ctime_ns, path.name
 
 
-def _blocks(pieces: Iterable[bytes]) -> Iterator[memoryview]:
+def blocks_of(pieces: Iterable[bytes]) -> Iterator[memoryview]:
+    """Cut pieces into blocks for writing."""
     for piece in pieces:
         with memoryview(piece) as view:
             for begin in range(0, len(view), _BLOCK_BYTES):

@@ -9,7 +9,7 @@ Consensus:
   replica that forgot which rounds it used can never issue an old ballot with other values.
 - P2. An acceptor never takes back a promise, and answers only after the promise or vote in its answer is stored. After
   a failed write it stops, because a second fsync may succeed although the data are lost. Without ``storage=`` it may
-  instead erase its data and go on from memory; if its process then dies, Rule P3 applies.
+  instead go on from memory, having stored only that its data are incomplete; if its process then dies, P3 applies.
 - P3. An acceptor that lost its data comes back with a new incarnation, and votes only in views that name it, because
   Paxos relies on what the members of a majority remember. Data that were not synced count as lost once their node has
   ended, even if the files are still there.

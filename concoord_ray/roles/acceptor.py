@@ -1,7 +1,7 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
 With ``storage=`` its records are synced to a database, in groups (``GroupCommit``). Otherwise they are appended to an
-unsynced ``Journal``, which takes one system call on the event loop.
+unsynced ``Journal``, which takes no system call on the event loop.
 
 An acceptor connects only to the registries; replicas connect to it.
 """
@@ -24,7 +24,7 @@ from typing_extensions import override
 
 from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
-from concoord_ray.disk.scratch import Journal
+from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 _TRUNCATIONS_PER_REWRITE = 4
 #: With ``storage=``, how often an acceptor checks that its files are still there.
 _CHECK_INTERVAL_S = 1.0
+#: Otherwise, how often the journal's newest records go to its file, and so how soon it catches up after a full disk.
+_JOURNAL_INTERVAL_S = 0.25
 
 
 class AcceptorRole(ParticipantOwner):
@@ -48,7 +50,7 @@ class AcceptorRole(ParticipantOwner):
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
         #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
         self._lacks_manifest = isinstance(self._data, DurableStorage) and not _is_current(self._data.manifest, boot)
-        interval_s = _CHECK_INTERVAL_S if boot.config.storage else boot.config.disk_retry_s
+        interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)
         self.participant = Participant(
             boot, host, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
         )
@@ -186,7 +188,7 @@ class AcceptorRole(ParticipantOwner):
     @override
     def tick(self, now_s: float) -> None:
         if isinstance(self._data, Journal):
-            self._data.repair(self._core.records)
+            self._data.tick(self._core.records)
         else:
             self._check_storage()
 
@@ -345,11 +347,11 @@ def _is_current(manifest: Manifest | None, boot: Boot) -> bool:
 
 
 def _open_journal(boot: Boot, host: HostInfo) -> Journal:
-    least_bytes = _TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes
+    limits = Limits(_TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
 
     def opened(directory: Path) -> Journal:
         # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
-        return Journal(directory, incarnation=secrets.randbits(63), least_bytes=least_bytes)
+        return Journal(directory, host.shared_memory, limits, incarnation=secrets.randbits(63))
 
     return open_furthest(boot.data_directory(host.scratch), opened)
 

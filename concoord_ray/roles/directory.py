@@ -75,6 +75,8 @@ class HostInfo(msgspec.Struct, frozen=True):
     is_restarted: bool = False
     #: The node's directory for the data of members without ``storage=`` (``disk.scratch``).
     scratch: str = ""
+    #: The node's directory in memory, for the tails of journals (``disk.journal``); empty if there is none.
+    shared_memory: str = ""
 
 
 def gateway_index(node_id: str) -> int:

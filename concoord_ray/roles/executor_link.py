@@ -19,6 +19,7 @@ from typing import cast
 import msgspec
 
 from concoord_ray.config import LARGEST_FRAME_BYTES
+from concoord_ray.disk.console import CONSOLE
 from concoord_ray.net.frames import Attached, FrameParser, cut, frames
 from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
 from concoord_ray.protocol.jobs import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
@@ -66,13 +67,16 @@ class ExecutorLink:
     def spawn(self, boot: Boot) -> None:
         """Start a new interpreter with an empty state. ``kill_all`` ends it and all its forks."""
         descriptors = self._other_end.fileno(), self._file
-        self._spawned = subprocess.Popen(
-            [sys.executable, "-u", "-c", _PROGRAM, *map(str, (*descriptors, *sys.path))],
-            stdin=subprocess.PIPE,
-            bufsize=0,
-            pass_fds=descriptors,
-            env={**os.environ, **_ONE_THREAD},
-        )
+        with CONSOLE.pipe_to(1) as stdout, CONSOLE.pipe_to(2) as stderr:
+            self._spawned = subprocess.Popen(
+                [sys.executable, "-u", "-c", _PROGRAM, *map(str, (*descriptors, *sys.path))],
+                stdin=subprocess.PIPE,
+                stdout=stdout,
+                stderr=stderr,
+                bufsize=0,
+                pass_fds=descriptors,
+                env={**os.environ, **_ONE_THREAD},
+            )
         self._other_end.close()
         self.pid = self._spawned.pid
         make_expendable(self.pid)

@@ -28,7 +28,7 @@ from concoord_ray.disk.scratch import ScratchSnapshots
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
-from concoord_ray.paxos.log import Learner
+from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -65,6 +65,8 @@ _LONGEST_REST_S = 0.5
 _LEAST_WAIT_S = 0.001
 #: At an orderly stop, how long a replica waits until it has executed the last acknowledged slot.
 _CATCH_UP_S = 5.0
+#: Without ``storage=``, the log is kept for a disk that takes no snapshot for this many times ``disk_retry_s``.
+_DISK_RETRIES = 6
 _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
@@ -479,7 +481,7 @@ class ReplicaRole(ParticipantOwner):
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             return
-        service.replica.truncation.durable_slot = self._snapshot_store.schedule.durable_slot
+        service.replica.truncation.durable_slot = self._snapshot_store.durable_slot(service.replica)
         if self._is_taking_snapshot:
             return
         if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial:
@@ -574,8 +576,8 @@ class SnapshotStore:
     ``serving.transfer.SnapshotSchedule`` decides when one is due; this class writes it.
 
     Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
-    ends if a write fails, because the disk is full for example. Without ``storage=`` a snapshot whose write has failed
-    still counts as written: calls go on, the status has a warning, and a snapshot is written again when there is room.
+    ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or
+    stalled, the status has a warning, and a snapshot is written when that is possible again. See ``durable_slot``.
     """
 
     def __init__(self, boot: Boot, host: HostInfo, fail_stop: FailStop) -> None:
@@ -584,7 +586,7 @@ class SnapshotStore:
 
         self._files = open_furthest(boot.data_directory(host.scratch), opened)
         self._check_interval_s = boot.config.disk_retry_s
-        self._checked_at_s = self._ticked_at_s = time.monotonic()
+        self._checked_at_s = self._ticked_at_s = self._was_sound_at_s = time.monotonic()
         self.schedule = SnapshotSchedule(boot.config)
         self._boot = boot
         #: With ``storage=``, the log files, once the first view is decided.
@@ -604,8 +606,21 @@ class SnapshotStore:
     def fault(self) -> str:
         """Why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
         if isinstance(self._files, ScratchSnapshots):
-            return self._files.fault
+            return self._files.scratch.fault
         return "" if self._log is None else self._log.fault
+
+    def durable_slot(self, replica: Replica) -> int:
+        """Return the slot below which this replica can do without the log. Normally its disk has a snapshot of it.
+
+        Without ``storage=``, the log is kept during a fault of the disk, so that a brief fault loses nothing even if
+        all members die. If the fault lasts, or the log gets long, the state in memory has to do: calls must go on.
+        """
+        if isinstance(self._files, ScratchSnapshots) and self.fault:
+            has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
+            progress = replica.truncation.own_progress(replica.view.epoch)
+            if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.is_wrong:
+                return max(self.schedule.durable_slot, progress.applied_slot)
+        return self.schedule.durable_slot
 
     def logged(self, decisions: Sequence[Decided]) -> None:
         """Count decided slots towards the next snapshot, and queue them for the log files. Pass them in order."""
@@ -616,14 +631,15 @@ class SnapshotStore:
 
     def is_due(self, replica: Replica) -> bool:
         """Return whether to take a snapshot for the disk."""
-        return not self._lacks_directory() and self.schedule.is_due(replica)
+        return self._can_write() and self.schedule.is_due(replica)
 
     def has(self, slot: int) -> bool:
         """Return whether the disk has a snapshot that covers every slot below ``slot``."""
         return self.schedule.durable_slot >= slot and not self.schedule.is_missing and not self._disk_lock.locked()
 
-    def _lacks_directory(self) -> bool:
-        return self._log is not None and bool(self._log.fault)
+    def _can_write(self) -> bool:
+        """Return whether to try a write. After a fault in Ray's directory, that is when ``_check`` has found room."""
+        return not self.fault or (self._log is None and self.schedule.is_missing)
 
     async def sync_log(self) -> None:
         """With ``storage=``, make all logged slots durable. If the disk fails, the role ends."""
@@ -636,10 +652,14 @@ class SnapshotStore:
         self._ticked_at_s = now_s
         if self._log is not None and self._log.is_due(now_s):
             self._begin(self._log.write(now_s))
-        is_due = now_s - self._checked_at_s >= self._check_interval_s and not self._tasks
-        if is_due and isinstance(self._files, ScratchSnapshots):
-            self._checked_at_s = now_s
-            self._begin(self._check(self._files))
+        if isinstance(self._files, ScratchSnapshots):
+            if self._tasks:
+                self._files.scratch.notice_stall()
+            elif now_s - self._checked_at_s >= self._check_interval_s:
+                self._checked_at_s = now_s
+                self._begin(self._check(self._files))
+            if not self._files.scratch.fault:
+                self._was_sound_at_s = now_s
 
     async def _check(self, files: ScratchSnapshots) -> None:
         async with self._disk_lock:
@@ -667,7 +687,7 @@ class SnapshotStore:
 
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
-        if not self._lacks_directory() and self.schedule.begin(snapshot.slot, learner):
+        if self._can_write() and self.schedule.begin(snapshot.slot, learner):
             self._begin(self._write(snapshot, kept, self._discards))
 
     def preserve(self) -> None:
@@ -704,13 +724,18 @@ class SnapshotStore:
 
     async def _write(self, snapshot: Snapshot, kept: Callable[[], None], discards: int) -> None:
         async with self._disk_lock:
-            await asyncio.to_thread(self._write_file, snapshot)
-        self.schedule.written(snapshot.slot, len(snapshot.data))
+            is_written = await asyncio.to_thread(self._write_file, snapshot)
+        if is_written:
+            self.schedule.written(snapshot.slot, len(snapshot.data))
+        else:
+            self.schedule.failed()
         if self._discards > discards:  # The snapshot is of the wrong state, and is set aside next.
             self.schedule.discarded()
         self._fail_stop.step(kept)
 
-    def _write_file(self, snapshot: Snapshot) -> None:
+    def _write_file(self, snapshot: Snapshot) -> bool:
+        if isinstance(self._files, ScratchSnapshots):
+            return self._files.write(snapshot.slot, snapshot.data)
         was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.
         try:
             self._files.write(snapshot.slot, snapshot.data)
@@ -718,6 +743,7 @@ class SnapshotStore:
             if not (was_removed or self._is_removed()):
                 raise
             logger.warning("%s was removed while a snapshot was written", self.directory)  # ``StoredLog`` repairs it.
+        return True
 
     def _is_removed(self) -> bool:
         return isinstance(self._files, SnapshotFiles) and not self._files.is_intact

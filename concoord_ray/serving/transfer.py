@@ -258,7 +258,7 @@ class SnapshotSchedule:
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
         self.wanted_slot = 0
-        #: Whether the snapshot at ``durable_slot`` was removed or could not be written (``disk.scratch``).
+        #: Whether the last snapshot was removed or could not be written, and there is room now (``disk.scratch``).
         self.is_missing = False
         self._least_bytes = config.snapshot_log_bytes
         self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG
@@ -319,6 +319,10 @@ class SnapshotSchedule:
         """Record that the snapshot which ``begin`` accepted is on disk."""
         self._is_writing = False
         self.found(slot, size_bytes)
+
+    def failed(self) -> None:
+        """Record that the snapshot which ``begin`` accepted could not be written. The disk still has the one before."""
+        self._is_writing = False
 
     def discarded(self) -> None:
         """Record that the disk has no usable snapshot; the next one is due at once."""

@@ -55,7 +55,7 @@ def test_chunked_bytes_are_written_like_bytes(tmp_path: Path) -> None:
 
 def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two backups to one path do this."""
-    path, blocks = tmp_path / "backup", storage_files._blocks
+    path, blocks = tmp_path / "backup", storage_files.blocks_of
 
     def interrupted(pieces: Iterable[bytes]) -> Iterator[memoryview]:
         first, *rest = blocks(pieces)
@@ -65,7 +65,7 @@ def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: p
         assert read_file(path)[1] == b"the other" * 1000
         yield from rest
 
-    monkeypatch.setattr(storage_files, "_blocks", interrupted)
+    monkeypatch.setattr(storage_files, "blocks_of", interrupted)
     write_file(path, b"one" * 5000, ensemble="e", slot=1)
     assert read_file(path)[1] == b"one" * 5000
     assert names(tmp_path) == ["backup"]

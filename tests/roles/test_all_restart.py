@@ -1,18 +1,26 @@
-"""Without ``storage=``, an ensemble survives the end of all its members, also after their directory was removed."""
+"""Without ``storage=``, an ensemble survives the end of all its members, also after a fault of their disk."""
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import shutil
+import threading
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from concoord_ray.disk.files import replace_file
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from tests.integration.waiting import until
 from tests.machine.log import calling
-from tests.support.members import Members, members
+from tests.support.members import PATIENCE_S, Members, members
+
+QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heartbeat_interval_s": 0.02}
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -24,14 +32,68 @@ def test_all_members_restart_with_their_data(is_removed: bool) -> None:
         until(lambda: any(report.dropped_below for report in here.directory().members))
         if is_removed:
             shutil.rmtree(next(scratch.iterdir()).rename(scratch / "removed"), ignore_errors=True)
-            until(lambda: len([*scratch.glob("*/*/journal"), *scratch.glob("*/*/snapshot-*[0-9]")]) == 5)
-        everybody = [key for key in here.roles if key[0] is not Role.REGISTRY]
-        for member in everybody:
-            here.stop(*member)
-        for member in everybody:
-            here.start(*member)
+            until(lambda: len([*scratch.glob("*/*/tail"), *scratch.glob("*/*/snapshot-*[0-9]")]) == 5)
+        restart_all(here)
         assert here.client.call(increment) == 101
         assert not any(report.data_fault for report in here.directory().members)
+
+
+def restart_all(here: Members) -> None:
+    everybody = [key for key in here.roles if key[0] is not Role.REGISTRY]
+    for member in everybody:
+        here.stop(*member)
+    for member in everybody:
+        here.start(*member)
+
+
+@contextlib.contextmanager
+def no_snapshot_is_written(fault: str) -> Iterator[None]:
+    has_ended = threading.Event()
+
+    def write(*arguments: Any, **more: Any) -> None:
+        if fault == "full":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        assert has_ended.wait(PATIENCE_S)
+        replace_file(*arguments, **more)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("concoord_ray.disk.scratch.replace_file", write)
+        patch.setattr("concoord_ray.disk.scratch._STALLED_S", 0.05)
+        try:
+            yield
+        finally:
+            has_ended.set()
+
+
+def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
+    with members(**QUICK) as here:
+        increment = calling(here.create(Counter).object_id, "increment")
+        with no_snapshot_is_written("full"):
+            for _ in range(50):
+                here.client.call(increment)
+            until(lambda: any(report.data_fault for report in here.directory().members))
+            assert not any(report.durable_slot for report in here.directory().members)
+            restart_all(here)
+        assert here.client.call(increment) == 51
+
+
+@pytest.mark.parametrize(("fault", "limit"), [("full", {"disk_retry_s": 0.01}), ("stalled", {"max_log_bytes": 4000})])
+def test_the_log_is_not_kept_for_long_nor_until_it_stops_calls(fault: str, limit: dict[str, Any]) -> None:
+    with members(**QUICK, **limit) as here:
+        increment = calling(here.create(Counter).object_id, "increment")
+        with no_snapshot_is_written(fault):
+            for _ in range(100):
+                here.client.call(increment)
+            until(lambda: any(report.dropped_below > 50 for report in here.directory().members))
+            assert any(report.data_fault for report in here.directory().members)
+        until(lambda: not any(report.data_fault for report in here.directory().members))
+        until(lambda: has_enough_snapshots(here))
+
+
+def has_enough_snapshots(here: Members) -> bool:
+    """Return whether a snapshot on disk covers the part of the log that was dropped."""
+    reports = here.directory().members
+    return max(each.durable_slot for each in reports) >= max(each.dropped_below for each in reports)
 
 
 def test_an_acceptor_that_lost_its_journal_does_not_find_its_incarnation_in_another_directory() -> None:

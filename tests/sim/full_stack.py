@@ -36,8 +36,8 @@ from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.work_queue_workload import WorkScripts
 from tests.sim.workload import Record, Scripts, Thread, Walls
 
-#: The share of the writes to a journal that fail during the storm.
-_FULL_DISK_PROBABILITY = 0.005
+#: The share of the writes to a journal that fail during the storm, and the share that stall.
+_DISK_FAULT_PROBABILITY = 0.01
 
 
 class FullStack(Cluster[Life]):
@@ -172,22 +172,24 @@ class FullStack(Cluster[Life]):
 
     def _start_member(self, host: Host, member: Member) -> Life:
         process, disk = self._new_process(host, member), self._node_disk(host)
-        process.fills_disk = partial(self._fills_disk, host)
+        process.fills_disk = lambda: self._disk_fault_s(host, "full", 0.1) > 0
+        process.stalls_disk_s = partial(self._disk_fault_s, host, "stalled", 1.0)
         config = msgspec.structs.replace(self.scenario.config, storage=disk.storage)
         return Life(process, config, self, is_restarted=host.run_id > 0, scratch=disk.scratch)
 
-    def _fills_disk(self, host: Host) -> bool:
-        """Decide whether an acceptor's disk is full now. Its data count as lost until it has written them again."""
+    def _disk_fault_s(self, host: Host, kind: str, longest_s: float) -> float:
+        """Decide whether an acceptor's disk fails now, and return for how long. Meanwhile its data count as lost."""
         is_storm = not self.scenario.is_calm and self.scheduler.now_s < self.scenario.faults.storm_s
-        if not is_storm or self._disk_rng.random() >= _FULL_DISK_PROBABILITY or not self.may_wipe(host):
-            return False
-        self.world.trace.log(host.name, "the disk is full")
-        self.watch.counts["full disks"] += 1
-        self.lost_at_s[self.acceptor_hosts.index(host)] = self.scheduler.now_s
-        if self._disk_rng.random() < 0.5:  # The process dies before that.
+        if not is_storm or self._disk_rng.random() >= _DISK_FAULT_PROBABILITY or not self.may_wipe(host):
+            return 0.0
+        lasts_s = self._disk_rng.uniform(longest_s / 2, longest_s)
+        self.world.trace.log(host.name, f"the disk is {kind}")
+        self.watch.counts[f"{kind} disks"] += 1
+        self.lost_at_s[self.acceptor_hosts.index(host)] = self.scheduler.now_s + lasts_s
+        if self._disk_rng.random() < 0.5:  # The process dies before the journal has caught up.
             run_id = host.run_id
-            self.scheduler.after(0.05, lambda: self._kill(host, run_id))
-        return True
+            self.scheduler.after(0.9 * lasts_s, lambda: self._kill(host, run_id))
+        return lasts_s
 
     def _kill(self, host: Host, run_id: int) -> None:
         if host.state is HostState.UP and host.run_id == run_id:

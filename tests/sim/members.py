@@ -12,6 +12,8 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Iterable, Sequence
+from concurrent import futures
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -19,9 +21,10 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
+from concoord_ray.disk.journal import _write as real_write
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.disk.scratch import JOURNAL_NAME, Journal, ScratchSnapshots
-from concoord_ray.disk.scratch import _write_frame as real_write_frame
+from concoord_ray.disk.scratch import ScratchSnapshots, tail_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
@@ -179,31 +182,75 @@ class WatchedLogFiles(LogFiles):
         return AnyDiskRestoresAPrefix().check(self._directory, Process.current.watch.slots.decided, least)
 
 
-class WatchedJournal(Journal):
-    """The file of an acceptor without ``storage=``."""
+class _DiskJob(futures.Future[None]):
+    """A job of a journal's thread. It runs after a while, or as soon as the loop waits for it, unless it is stalled."""
 
-    def __init__(self, *arguments: Any, **more: Any) -> None:
-        super().__init__(*arguments, **more)
+    def __init__(self, work: Callable[[], None]) -> None:
+        super().__init__()
+        self._work, self._process = work, Process.current
+        self._stall_s = self._process.stalls_disk_s() if self._process.is_alive else 0.0
+        if self._process.is_alive:
+            self._process.call_later(self._stall_s or self._process.lag_s(), self._run)
+
+    def _run(self) -> None:
+        if not self.done():
+            try:
+                self._work()
+            except (OSError, StorageError) as error:
+                self.set_exception(error)
+            else:
+                self.set_result(None)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if timeout and not self._stall_s:
+            self._run()
+        return super().exception(0)
+
+    def result(self, timeout: float | None = None) -> None:
+        self._run()
+
+
+class _DiskThread(futures.Executor):
+    def submit(self, work: Callable[..., Any], /, *arguments: Any, **_: Any) -> Any:
+        return _DiskJob(partial(work, *arguments))
+
+
+class WatchedJournal(Journal):
+    """The files of an acceptor without ``storage=``, with a ring that a few records fill."""
+
+    def __init__(self, directory: Path, shared_memory: str, limits: Limits, *, incarnation: int) -> None:
+        limits = limits._replace(ring_bytes=200 + incarnation % 2000, reserved_bytes=500)
+        super().__init__(directory, shared_memory, limits, incarnation=incarnation)
+        self._thread = _DiskThread()
         Process.current.at_exit.append(self.die)
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
         super().append(records, everything)
+        watch = Process.current.watch
+        watch.counts["records beyond a gap"] += self._has_gap()
         for record in records:  # Also after a fault: then the acceptor must not come back as the same member.
-            Process.current.watch.became_durable(Process.current.member, record)
+            watch.became_durable(Process.current.member, record)
+
+    def close(self) -> None:
+        """Close the files at once. The job in progress is never done."""
+        if self._job is not None and not self._job.future.done():
+            self._job.future.set_result(None)
+        self._file.close()
 
     def die(self) -> None:
-        """End in the middle of a write, every other time."""
-        if self._descriptor >= 0 and self._size_bytes % 2:
-            real_write_frame(self._descriptor, self._size_bytes, bytes(30))
-            os.ftruncate(self._descriptor, self._size_bytes + self._size_bytes % 50)
+        """End in the middle of the thread's write."""
+        job, file = self._job, self._file
+        if job is not None and not job.is_rewrite and file.is_open:
+            frames = b"".join(job.pieces)
+            os.pwrite(file._descriptor, frames[: self._end % (len(frames) + 1)], self._written + file._shift)
         self.close()
 
 
-def _write_frame(descriptor: int, offset: int, content: bytes) -> int:
+def _write(descriptor: int, offset: int, pieces: Iterable[bytes | memoryview]) -> int:
     if Process.current.fills_disk():
-        os.write(descriptor, bytes(3))
+        real_write(descriptor, offset, [b"".join(pieces)[:30]])
         raise OSError(errno.ENOSPC, "No space left on device")
-    return real_write_frame(descriptor, offset, content)
+    return real_write(descriptor, offset, pieces)
 
 
 class WatchedScratchSnapshots(ScratchSnapshots):
@@ -220,9 +267,10 @@ class WatchedScratchSnapshots(ScratchSnapshots):
             Process.current.watch.counts["restarts from disk"] += 1
         return found
 
-    def write(self, slot: int, data: bytes | ChunkedBytes) -> None:
-        super().write(slot, data)
+    def write(self, slot: int, data: bytes | ChunkedBytes) -> bool:
+        assert super().write(slot, data)
         Process.current.watch.disks.saved(Process.current.member, slot)
+        return True
 
 
 class _ReplicaOutputs(Outputs):
@@ -379,7 +427,7 @@ WATCHED: dict[Any, Any] = {
     SnapshotFiles: WatchedSnapshots,
     LogFiles: WatchedLogFiles,
     Journal: WatchedJournal,
-    real_write_frame: _write_frame,
+    real_write: _write,
     ScratchSnapshots: WatchedScratchSnapshots,
     Replica: WatchedReplica,
     StateMachine: WatchedMachine,
@@ -515,7 +563,10 @@ class NodeDisk:
             shutil.rmtree(self.root, ignore_errors=True)
             return
         for path in sorted(path for directory in self.members() for path in directory.iterdir()):
-            os.truncate(path, int(self._rng.random() * path.stat().st_size))
+            size_bytes = path.stat().st_size
+            is_tail = path == tail_of(path.parent, "")  # It is overwritten in place, so its first version may be left.
+            left = path.read_bytes()[: 8 if is_tail else int(self._rng.random() * size_bytes)]
+            path.write_bytes(left.ljust(size_bytes, b"\0") if is_tail else left)
         self._boots += 1
 
 
@@ -528,8 +579,11 @@ class AcceptorFiles:
     @property
     def remembers(self) -> bool:
         """Whether the acceptor will restart with the same identity."""
-        paths = [directory / name for directory in self._disk.members() for name in (FILE_NAME, JOURNAL_NAME)]
-        return any(path.exists() and path.stat().st_size > 0 for path in paths)
+        for directory in self._disk.members():
+            with contextlib.suppress(ValueError):
+                if (directory / FILE_NAME).exists() or read_journal(directory / JOURNAL_NAME, tail_of(directory, "")):
+                    return True
+        return False
 
     def wipe(self) -> None:
         """Lose everything."""

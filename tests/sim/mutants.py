@@ -18,8 +18,8 @@ from unittest.mock import PropertyMock, patch
 
 import msgspec
 
+from concoord_ray.disk.journal import Journal, _Tail
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.disk.scratch import Journal
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import NEVER, Learner, Truncation
@@ -494,6 +494,14 @@ def _appends_later(original: Any) -> Any:
     return append
 
 
+def _forgets_the_end(original: Any) -> Any:
+    def add(self: _Tail, *arguments: Any) -> None:
+        original(self, *arguments)
+        self._numbers[1] = 0
+
+    return add
+
+
 SCRATCH = (
     Mutant(
         "an acceptor answers before it has written to its journal",
@@ -510,9 +518,9 @@ SCRATCH = (
         50,
     ),
     Mutant(
-        "a journal that cannot be written is left as it is",
+        "the tail of a journal does not say where the answered records end",
         Kind.FULL,
-        replacing(Journal, "_abandon", lambda self: setattr(self, "_descriptor", -1)),
+        lambda: patch.object(_Tail, "add", _forgets_the_end(_Tail.add)),
         frozenset({"AnswersAreDurable"}),
         100,
     ),

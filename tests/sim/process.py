@@ -88,9 +88,11 @@ class Process:
         self.executor: Any = None
         #: While the executor is stopped: what it does when it goes on.
         self.stalled: list[Callable[[], None]] | None = None
-        #: Period in which an object holds something that cannot be in a snapshot.
         #: Decides whether the next write to a journal finds the disk full.
         self.fills_disk: Callable[[], bool] = lambda: False
+        #: Decides for how long the disk stalls the next job of a journal's thread; mostly 0.
+        self.stalls_disk_s: Callable[[], float] = lambda: 0.0
+        #: Period in which an object holds something that cannot be in a snapshot.
         self.unsaved_s = (0.0, 0.0)
         #: Whether production has asked for a random number, which is its incarnation.
         self.has_begun = False
