@@ -13,7 +13,8 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.disk.durable import FILE_NAME, DataIdentity, Watermark, log_of, read_watermark, set_aside
+from concoord_ray.disk.database import log_of
+from concoord_ray.disk.durable import FILE_NAME, DataIdentity, Watermark, read_watermark, set_aside
 from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Record, Role, Truncated

@@ -26,8 +26,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.disk import durable
-from concoord_ray.disk.durable import FILE_NAME, DurableStorage, log_of
+from concoord_ray.disk import database, durable
+from concoord_ray.disk.database import log_of
+from concoord_ray.disk.durable import FILE_NAME, DurableStorage
 from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.files import LOCK_NAME
 
@@ -292,8 +293,11 @@ class Scale(NamedTuple):
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Apply the sizes to all storage within the block."""
-        form = (("page_size", self.page_bytes, self.page_bytes), *durable._FIXED_SETTINGS[1:])
-        with patch.multiple(durable, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form, _PURGED_ROWS=self.purged_rows):
+        form = (("page_size", self.page_bytes, self.page_bytes), *database._FIXED_SETTINGS[1:])
+        with (
+            patch.multiple(database, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
+            patch.object(durable, "_PURGED_ROWS", self.purged_rows),
+        ):
             yield
 
 

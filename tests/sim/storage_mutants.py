@@ -14,8 +14,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from concoord_ray.disk import durable
-from concoord_ray.disk.durable import Database, DurableStorage, Row, Totals, WatermarkRecord, read_watermark
+from concoord_ray.disk import database, durable
+from concoord_ray.disk.database import Database, Row
+from concoord_ray.disk.durable import DurableStorage, Totals, WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from tests.sim.mutants import Mutant, replacing
@@ -163,7 +164,7 @@ STORAGE = (
     Mutant(
         "SQLite's integrity check is skipped",
         Kind.STORAGE,
-        lambda: patch.object(durable, "_check", lambda path, connection: None),
+        lambda: patch.object(database, "_check", lambda path, connection: None),
         _SERVED | {"StorageFailed", "DatabaseError"},
         600,
         first_seed=100,
