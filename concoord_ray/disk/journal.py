@@ -50,6 +50,7 @@ _CLOSE_S = 5.0
 #: The header of a frame: the length of its content, the position of its end, and a CRC of the content. The position
 #: tells a frame from an older one at the same place in the ring.
 _FRAME = struct.Struct(">QQI")
+_HEADER_BYTES = _FRAME.size
 #: The header of a tail: the acceptor's incarnation, and the position of the end.
 _TAIL = struct.Struct("QQ")
 #: The number of records in one frame of the state.
@@ -134,16 +135,17 @@ class Journal:
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
         """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
         content = _encode(records)
-        header = _header(self._end, content)
+        length = len(content)
+        self._end = end = self._end + _HEADER_BYTES + length
+        header = _FRAME.pack(length, end, crc32(content))
         self._backlog += header, content
-        self._end += _FRAME.size + len(content)
-        if self._end > self._compact_at and any(type(record) is Truncated for record in records):
+        if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_rewrite = True
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
                 self._backlog, self._needs_rewrite = [], True
-        if 4 * (self._end - self._written) > self._tail.size_bytes:
+        if 4 * (end - self._written) > self._tail.size_bytes:
             self._make_room(everything)
-        self._tail.add(header, content)
+        self._tail.add(header, content, end)
 
     def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and repeat what has failed. Call it a few times a second."""
@@ -371,9 +373,9 @@ class _Tail:
         self.incarnation, self.end = _TAIL.unpack_from(memory)
         self.size_bytes = len(self._ring)
 
-    def add(self, header: bytes, content: bytes) -> None:
-        """Append a frame. One that is larger than the ring only moves the end."""
-        length, start = _FRAME.size + len(content), self.end % self.size_bytes
+    def add(self, header: bytes, content: bytes, end: int) -> None:
+        """Append the frame that ends at ``end``. One that is larger than the ring only moves the end."""
+        length, start = end - self.end, self.end % self.size_bytes
         room = self.size_bytes - start
         if length <= room:
             self._ring[start : start + length] = header + content
@@ -381,7 +383,7 @@ class _Tail:
             frame = memoryview(header + content)
             self._ring[start:] = frame[:room]
             self._ring[: length - room] = frame[room:]
-        self._numbers[1] = self.end = self.end + length
+        self._numbers[1] = self.end = end
 
     def move_to(self, end: int) -> None:
         """Set the end, after frames that the file or the ring has already."""
@@ -431,7 +433,7 @@ def read_journal(path: Path, tail_path: Path) -> Found | None:
     incarnation, position = _decode_start(state[0])
     if incarnation != tail.incarnation:
         raise ValueError(f"{tail_path} belongs to another incarnation")
-    offset = _length_of(state) + _FRAME.size
+    offset = _length_of(state) + _HEADER_BYTES
     on_disk = list(_frames(data[offset:], position))
     written = position + _length_of(on_disk)
     ring = tail.read_from(written)
@@ -443,16 +445,12 @@ def read_journal(path: Path, tail_path: Path) -> Found | None:
     return Found(tail, records, written, offset + written - position, unwritten)
 
 
-def _header(position: int, content: bytes) -> bytes:
-    return _FRAME.pack(len(content), position + _FRAME.size + len(content), crc32(content))
-
-
 def _frames(data: memoryview, position: int) -> Iterator[memoryview]:
     """Yield the content of each frame, up to the first that is cut or damaged. ``data`` begin at ``position``."""
     offset = 0
-    while offset + _FRAME.size <= len(data):
+    while offset + _HEADER_BYTES <= len(data):
         length, end, checksum = _FRAME.unpack_from(data, offset)
-        offset += _FRAME.size + length
+        offset += _HEADER_BYTES + length
         content = data[offset - length : offset]
         if end != position + offset or offset > len(data) or crc32(content) != checksum:
             return
@@ -460,7 +458,7 @@ def _frames(data: memoryview, position: int) -> Iterator[memoryview]:
 
 
 def _length_of(frames: Sequence[memoryview]) -> int:
-    return sum(_FRAME.size + len(frame) for frame in frames)
+    return sum(_HEADER_BYTES + len(frame) for frame in frames)
 
 
 def _state_pieces(incarnation: int, position: int, state: Sequence[Record]) -> Iterator[bytes]:
@@ -472,8 +470,8 @@ def _state_pieces(incarnation: int, position: int, state: Sequence[Record]) -> I
 
     offset = 0
     for content in contents():
-        yield from (_header(offset, content), content)
-        offset += _FRAME.size + len(content)
+        offset += _HEADER_BYTES + len(content)
+        yield from (_FRAME.pack(len(content), offset, crc32(content)), content)
 
 
 def _size_of(state: Sequence[Record]) -> int:
