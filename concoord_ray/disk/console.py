@@ -30,7 +30,7 @@ _READ_BYTES = 64 << 10
 _DRAIN_S = 1.0
 
 
-class Console:
+class QueuedConsole:
     """Writes to this process's descriptors from a thread. Thread-safe."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class Console:
             self._changed.wait_for(lambda: not self._queue, _DRAIN_S)
 
     def _stream(self, descriptor: int) -> io.TextIOWrapper:
-        return io.TextIOWrapper(_Output(self, descriptor), "utf-8", "backslashreplace", write_through=True)
+        return io.TextIOWrapper(_QueuedStream(self, descriptor), "utf-8", "backslashreplace", write_through=True)
 
     def _pass_on(self, reading: int, descriptor: int) -> None:
         with open(reading, "rb", buffering=0) as pipe:
@@ -117,12 +117,12 @@ def _write_all(descriptor: int, data: bytes) -> int:
     return len(rest)
 
 
-class _Output(io.RawIOBase):
+class _QueuedStream(io.RawIOBase):
     """The binary stream of one descriptor."""
 
     name = "<console>"
 
-    def __init__(self, console: Console, descriptor: int) -> None:
+    def __init__(self, console: QueuedConsole, descriptor: int) -> None:
         self._console = console
         self._descriptor = descriptor
 
@@ -143,7 +143,7 @@ class _Output(io.RawIOBase):
 class _AtExit(logging.Handler):
     """Handles no records. ``logging.shutdown`` closes it, which a member also calls before ``os._exit``."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: QueuedConsole) -> None:
         super().__init__()
         self._console = console
 
@@ -154,4 +154,4 @@ class _AtExit(logging.Handler):
 
 
 #: The descriptors are those of the process, so there is one console.
-CONSOLE = Console()
+CONSOLE = QueuedConsole()

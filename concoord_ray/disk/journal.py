@@ -77,7 +77,7 @@ class Limits(NamedTuple):
     reserved_bytes: int = 8 << 20
 
 
-class _Job(NamedTuple):
+class _FileJob(NamedTuple):
     """The thread's work in progress, which brings the file up to the position ``end``."""
 
     future: futures.Future[None]
@@ -99,9 +99,9 @@ class Journal:
         self.directory = directory
         self._limits = limits
         self._scratch = ScratchDirectory(directory)
-        self._file = _File(self._scratch, limits.reserved_bytes)
+        self._file = _JournalFile(self._scratch, limits.reserved_bytes)
         self._thread: futures.Executor = futures.ThreadPoolExecutor(1, "concoord-journal")
-        self._job: _Job | None = None
+        self._job: _FileJob | None = None
         self._tail = _Tail(tail_of(directory, shared_memory), incarnation, limits.ring_bytes)
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
         self._written = self._end = 0
@@ -219,7 +219,7 @@ class Journal:
             self._needs_rewrite = self._wants_rewrite = False
         else:
             future = self._thread.submit(self._file.append, self._written, pieces)
-        self._job = _Job(future, pieces, self._end, is_rewrite)
+        self._job = _FileJob(future, pieces, self._end, is_rewrite)
         self._check_at_s = now_s + self._limits.check_interval_s
 
     def _collect(self, timeout_s: float) -> bool:
@@ -246,7 +246,7 @@ class Journal:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
         return self._needs_rewrite and not job.is_rewrite
 
-    def _succeeded(self, job: _Job) -> None:
+    def _succeeded(self, job: _FileJob) -> None:
         self._written = job.end
         if job.is_rewrite:
             self._compact_at = job.end + self._limits.growth_bytes + self._file.state_bytes
@@ -259,7 +259,7 @@ class Journal:
                 self._scratch.fault = ""
 
 
-class _File:
+class _JournalFile:
     """The journal's file. Only the journal's thread writes it. Its methods raise ``OSError`` or ``StorageError``.
 
     The file begins with the acceptor's state at some position: a frame with the incarnation and that position, frames
@@ -370,7 +370,8 @@ class _Tail:
         self._memory, self._file = memory, file
         self._ring = memory[_TAIL.size :]
         self._numbers = memory[: _TAIL.size].cast("Q")  # Each is stored by one instruction, which no kill can split.
-        self.incarnation, self.end = _TAIL.unpack_from(memory)
+        self.incarnation: int = self._numbers[0]
+        self.end: int = self._numbers[1]
         self.size_bytes = len(self._ring)
 
     def add(self, header: bytes, content: bytes, end: int) -> None:
