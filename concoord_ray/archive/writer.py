@@ -39,6 +39,8 @@ _PART_OF_FULL_LOG = 4
 _SIGNS_OF_LIFE = 3
 #: The time between two checks that all that a restore needs is there, if no ``flush`` asks for one.
 _CHECK_INTERVAL_S = 30.0
+#: Callers stop waiting for a hand-over once so many uploads in a row have failed.
+_HOPEFUL_UPLOADS = 3
 
 
 class _Stage(enum.Enum):
@@ -60,6 +62,11 @@ class ChainWriter:
         self.wanted_slot = 0
         #: Whether this leadership has written a link.
         self.has_written = False
+        #: Whether the run is to end in order.
+        self.is_asked_to_end = False
+        #: When the last successful write began, of those that found no release and no other owner, and did not follow
+        #: several failed uploads. None if there was no such write.
+        self.progress_at_s: float | None = None
         #: The cluster that the release is to name.
         self.hands_over_to: Successor | None = None
         #: All that a restore of ``checked_slot`` needs was there, at a moment after the archive had got that slot.
@@ -130,6 +137,15 @@ class ChainWriter:
         if self._stage is not _Stage.UPLOADING:
             self._coming, self._stage = None, _Stage.NONE
 
+    def may_end(self, replica: Replica, now_s: float) -> bool:
+        """Return whether a leader that was asked to end the run stops serving after its next link.
+
+        It goes on serving for as long as the last snapshot would have to wait: for another snapshot, for a change of
+        view, or for a bucket that takes no link. Callers would only wait longer otherwise.
+        """
+        is_free = self._stage in (_Stage.NONE, _Stage.UPLOADED) and not replica.is_ending
+        return self.is_asked_to_end and is_free and replica.may_change_view(now_s)
+
     # Links.
 
     def may_look(self, now_s: float) -> bool:
@@ -144,6 +160,8 @@ class ChainWriter:
         if self._has_failed:
             return since_s >= _INTERVAL_S
         if not self.has_written or since_s >= self._config.archive_takeover_s / _SIGNS_OF_LIFE:
+            return True
+        if self.may_end(replica, now_s) or (replica.is_ending and since_s >= _INTERVAL_S):  # See ``progress_at_s``.
             return True
         applied_slot, uploaded = replica.truncation.applied_slot, self._uploaded(replica)
         if self._may_release(replica) or (uploaded is not None and (replica.is_ending or self.wanted_slot)):
@@ -194,6 +212,8 @@ class ChainWriter:
         if not is_whole:
             self._missing_link = max(self._missing_link, last.first_link)
         self.has_written |= was_writing and self.successor is None
+        if was_writing and not self.is_over and self._failed_uploads < _HOPEFUL_UPLOADS:
+            self.progress_at_s = max(self._written_at_s, self.progress_at_s or 0.0)
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
             self.wanted_slot = 0
         self._drop_if_superseded()

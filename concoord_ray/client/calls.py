@@ -364,6 +364,22 @@ def _decoded(result: Result, token: object) -> Any:
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))
 
 
+class Patience:
+    """A timeout for a thread that polls. It starts again as long as a hand-over to another cluster makes progress."""
+
+    def __init__(self, timeout_s: float, is_handing_over: Callable[[], bool]) -> None:
+        self._timeout_s = timeout_s
+        self._is_handing_over = is_handing_over
+        self._since_s = time.monotonic()
+
+    def is_over(self) -> bool:
+        """Return whether the time is up."""
+        if self._is_handing_over():
+            self._since_s = time.monotonic()
+            return False
+        return time.monotonic() - self._since_s >= self._timeout_s
+
+
 class Window:
     """A limit on the number of non-blocking calls in flight, and on the bytes of their arguments.
 
@@ -375,8 +391,11 @@ class Window:
     module ``client`` says why there is no lock.
     """
 
-    def __init__(self, config: Config, *, is_for_parking: bool) -> None:
+    def __init__(
+        self, config: Config, is_handing_over: Callable[[], bool] = lambda: False, *, is_for_parking: bool
+    ) -> None:
         self._config = config
+        self._is_handing_over = is_handing_over
         self._is_for_parking = is_for_parking
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
@@ -406,15 +425,15 @@ class Window:
     def wait(self, call: PendingCall) -> None:
         """Block until the limit allows another call. A release never waits.
 
-        Raises Overloaded after ``quorum_timeout_s``, or at the call's deadline if that is sooner. On an event loop, or
-        for calls that may park, a full window raises Overloaded at once.
+        Raises Overloaded after ``quorum_timeout_s``, not counting a hand-over, or at the call's deadline if that is
+        sooner. On an event loop, or for calls that may park, a full window raises Overloaded at once.
         """
         if not self.is_full or call.flags & GIVES_BACK:
             return
-        until_s = min(time.monotonic() + self._config.quorum_timeout_s, call.deadline_s or math.inf)
-        sleeper = Sleeper()
+        patience, sleeper = Patience(self._config.quorum_timeout_s, self._is_handing_over), Sleeper()
         while self.is_full:
-            if self._is_for_parking or asyncio._get_running_loop() is not None or time.monotonic() > until_s:
+            is_late = patience.is_over() or time.monotonic() > (call.deadline_s or math.inf)
+            if self._is_for_parking or asyncio._get_running_loop() is not None or is_late:
                 raise self._refusal()
             sleeper.sleep(_POLL_S)
 

@@ -26,7 +26,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, PendingCall, Sleeper, Window, is_resident
+from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, Patience, PendingCall, Sleeper, Window, is_resident
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
 from concoord_ray.client.tracker import NO_RESULT, CallTracker
@@ -127,14 +127,16 @@ class Client:
         self._start_gateway = start_gateway
         self._is_ending = False
         self._is_asking = False
-        #: The limits on calls in flight, by ``flags & PARKS``.
-        self.windows = {flag: Window(boot.config, is_for_parking=bool(flag)) for flag in (0, PARKS)}
         self._loop = new_event_loop()
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
         self.tracker = CallTracker(
             boot, discovery or Hints(self), description, gateway, on_stop=self._stop, on_tick=self._tick
         )
+        #: The limits on calls in flight, by ``flags & PARKS``.
+        self.windows = {
+            flag: Window(boot.config, self.tracker.is_handing_over, is_for_parking=bool(flag)) for flag in (0, PARKS)
+        }
         self._fast_path = FastPath(self.tracker, self.on_loop)
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
@@ -313,16 +315,16 @@ class Client:
     def wait_until_open(self, timeout_s: float) -> None:
         """Wait until the ensemble has opened a session for this process.
 
-        Raises QuorumLost or Overloaded if no session is open after ``timeout_s``. Raises ConfigurationError if the
-        ensemble has another version of the protocol or of Python.
+        Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting a hand-over. Raises
+        ConfigurationError if the ensemble has another version of the protocol or of Python.
         """
-        until_s, tracker, sleeper = time.monotonic() + timeout_s, self.tracker, Sleeper()
+        tracker, sleeper, patience = self.tracker, Sleeper(), Patience(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
             if isinstance(tracker.refusal, ConfigurationError):
                 refusal, tracker.refusal = tracker.refusal, None  # The next wait asks again.
                 raise refusal
-            if time.monotonic() >= until_s:
+            if patience.is_over():
                 if isinstance(tracker.refusal, Overloaded):
                     raise tracker.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."

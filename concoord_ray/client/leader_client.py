@@ -11,9 +11,9 @@ from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplic
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.messages import Busy, HeldUp, Kept, Leading, NotLeader, Reply
-from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
-from concoord_ray.roles.participant import Participant, ParticipantOwner
+from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
+from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport, Moved
+from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
@@ -76,6 +76,10 @@ class LeaderClient(ParticipantOwner):
     def kept(self, message: Kept) -> None:
         """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
 
+    def handing_over(self, as_of_s: float, now_s: float) -> None:
+        """Handle a sign that a hand-over to another cluster was making progress at ``as_of_s``."""
+        self.requests.handing_over(as_of_s)
+
     def perform(self) -> None:
         """Send what the request sender has queued, and report the calls that ended."""
         requests = self.requests
@@ -119,6 +123,12 @@ class LeaderClient(ParticipantOwner):
                 self.kept(message)
             if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
+            elif type(message) is HandingOver:
+                self.handing_over(message.as_of_ns / 1e9, now_s)
+            elif type(message) is Moved:
+                self.requests.handing_over(now_s)
+                self.participant.follow(message.registries)
+                break
         self.perform()
 
     @override
@@ -145,6 +155,7 @@ class LeaderClient(ParticipantOwner):
         if not self._replicas and (refusal := self._other_version()) is not None:
             self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
+        self.participant.is_leaderless = self.requests.leaderless_s(now_s) > SILENT_AFTER_S
         self.perform()
 
     @override

@@ -11,7 +11,8 @@ at once (``RequestSender._follow``). How soon this process hears of it depends o
 delays of ``net.links`` between attempts to connect.
 
 After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
-is safe), else with ``OutcomeUnknown``.
+is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
+progress (``HandingOver``), which replicas give in answer to probes.
 
 A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
 One of them is sent for each reply that arrives. In addition, a round of several is sent every
@@ -100,6 +101,8 @@ class Leadership:
         self._leaderless_since_s = now_s
         #: Time of the leader's last message, or when a call began to wait for it.
         self._heard_at_s = now_s
+        #: When a hand-over was last known to make progress; None if there has been a leader since.
+        self._progress_at_s: float | None = None
         self._probed_at_s = now_s
         self._ticked_at_s = now_s
         # A client must not give up on a silent leader sooner than the followers would.
@@ -108,6 +111,16 @@ class Leadership:
     def leaderless_s(self, now_s: float) -> float:
         """Return for how many seconds there has been no leader; 0 if there is one."""
         return 0.0 if self.leader is not None else now_s - self._leaderless_since_s
+
+    def is_handing_over(self, now_s: float) -> bool:
+        """Return whether there is no leader because of a hand-over that has made progress within the quorum timeout."""
+        progress_at_s = self._progress_at_s
+        return progress_at_s is not None and now_s - progress_at_s <= self._config.quorum_timeout_s
+
+    def handing_over(self, as_of_s: float) -> None:
+        """Note that a hand-over was making progress at ``as_of_s``."""
+        if self.leader is None:
+            self._progress_at_s = max(as_of_s, self._progress_at_s or as_of_s)
 
     def connected(self, index: int, now_s: float) -> None:
         """Record a new connection to a replica. Forget what the replica said before: it may be a new incarnation."""
@@ -167,6 +180,8 @@ class Leadership:
         if self.leader is not None and now_s - self._heard_at_s > self._silent_after_s:
             self._fell_silent(self.leader, now_s)
         interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
+        if self._progress_at_s is not None:  # The answers take the place of a leader's renewals of the lease.
+            interval_s = min(interval_s, self._config.session_ttl_s / _PROBES)
         quiet_since_s = self._probed_at_s if self.leader is None else max(self._probed_at_s, self._heard_at_s)
         if not is_awaited or now_s - quiet_since_s < interval_s:
             return []
@@ -188,6 +203,11 @@ class Leadership:
         """Return why there is no leader, and what to do."""
         following = tuple(self._following.values())
         leaders = {leader for leader, _ in following if leader is not None}
+        if self._progress_at_s is not None:
+            return Absence(
+                "it is being handed over to another cluster, which does not serve it yet",
+                "concoord.status() in the two clusters says what holds that up. Retry later.",
+            )
         if self._silent:
             silent = ", ".join(map(str, tuple(self._silent)))
             return Absence(
@@ -232,7 +252,7 @@ class Leadership:
         leader = next(reversed(self._leading), None)
         if leader == self.leader:
             return
-        self.leader, self._heard_at_s = leader, now_s
+        self.leader, self._heard_at_s, self._progress_at_s = leader, now_s, None
         if leader is None:
             self._leaderless_since_s = now_s
 
@@ -325,6 +345,14 @@ class RequestSender:
     def absence(self) -> Absence:
         """Return why there is no leader, and what to do."""
         return self._leadership.absence()
+
+    def is_handing_over(self, now_s: float) -> bool:
+        """Return whether calls wait for a hand-over to another cluster that is making progress. Any thread may ask."""
+        return self._leadership.is_handing_over(now_s)
+
+    def handing_over(self, as_of_s: float) -> None:
+        """Note that a hand-over was making progress at ``as_of_s``."""
+        self._leadership.handing_over(as_of_s)
 
     def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
@@ -428,6 +456,8 @@ class RequestSender:
         self._follow()
         if self.leader is not None:
             self._offer_again(now_s)
+        elif self.is_handing_over(now_s):
+            return
         elif self._pending and self.leaderless_s(now_s) > self._config.quorum_timeout_s:
             cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
@@ -635,6 +665,11 @@ class ClientSession:
         """Record that the leader renewed the lease."""
         if message.session == self.id:
             self._kept_at_s = max(self._kept_at_s, message.sent_ns / 1e9)
+
+    def handing_over(self, as_of_s: float, now_s: float) -> None:
+        """Renew the lease as of a moment of a hand-over, unless the old run may have ended the session before it."""
+        if not self.may_be_lost(now_s):
+            self._kept_at_s = max(self._kept_at_s, as_of_s)
 
     def may_be_lost(self, now_s: float) -> bool:
         """Return whether the lease may have expired, counted from when it was last known to be renewed."""

@@ -12,6 +12,9 @@ A method's own timeout, as in ``acquire(timeout=1)``, is an event in the log, an
 call. If the call is still unanswered after that timeout, the tracker sends ``EndWait``. If ``EndWait`` is not answered
 either, the tracker gives the call up.
 
+While a hand-over to another cluster makes progress, no call is given up that may have run, and no release is late. Only
+a call that was never sent still ends at its caller's deadline, since it is then certain to have no effect.
+
 All of this runs on the client's loop, except for the methods marked as callable from any thread.
 """
 
@@ -185,6 +188,8 @@ class CallTracker(LeaderClient):
         #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is given up if the log
         #: has not confirmed its cancellation.
         self._timed_out: dict[PendingCall, float] = {}
+        #: Until then no call that is late is given up, so that the first leader after a hand-over can answer it.
+        self._patient_until_s = 0.0
         self._retry_at_s = 0.0
 
     # Steps that callers hand to the loop.
@@ -219,7 +224,10 @@ class CallTracker(LeaderClient):
         if call.ending is not None:
             return
         entry = call.entry
-        if call.flags & GIVES_BACK:
+        if call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
+            call.deadline_s, call.timer = self._patient_until_s, None
+            self.set_timer(call)
+        elif call.flags & GIVES_BACK:
             call.fail(self._late())
         elif entry is not None and self.requests.may_have_run(entry.session, entry.seq):
             self._timed_out[call] = time.monotonic() + _GIVE_UP_AT * self._config.cancel_timeout_s
@@ -273,6 +281,10 @@ class CallTracker(LeaderClient):
         """The number of the session, None unless one is open."""
         session = self._session
         return None if session is None else session.id
+
+    def is_handing_over(self) -> bool:
+        """Return whether calls wait for a hand-over to another cluster that is making progress."""
+        return self.requests.is_handing_over(time.monotonic())
 
     def may_have_expired(self) -> bool:
         """Return whether the session has ended, or may have, since its lease was not renewed in time."""
@@ -510,12 +522,13 @@ class CallTracker(LeaderClient):
 
         The checks stop once ``end_wait`` is executed, since the call may then wait for something else, as
         ``Condition.wait`` does for its lock. The count restarts as long as the leader is still answering earlier calls
-        of this process, and reports no slow method (``RequestSender.is_catching_up``).
+        of this process, and reports no slow method (``RequestSender.is_catching_up``), and during a hand-over.
         """
         if end_wait is not None and end_wait.state is DONE:
             return
         entry = (end_wait or call).entry
-        if entry is not None and self.requests.is_catching_up(entry.seq, time.monotonic() - self._check_interval_s):
+        since_s = time.monotonic() - self._check_interval_s
+        if self.is_handing_over() or (entry is not None and self.requests.is_catching_up(entry.seq, since_s)):
             checks = 1
         elif checks == _WAIT_CHECKS:
             self._give_up(call)
@@ -627,6 +640,8 @@ class CallTracker(LeaderClient):
             if call.state is ANSWERED:
                 del self._answered[call]
                 self._acknowledge(call)
+        if self.requests.is_handing_over(now_s):
+            self._patient_until_s = now_s + self._config.cancel_timeout_s
         self._give_up_timed_out(now_s)
         self._end_tasks()
         while self.unused:
@@ -651,7 +666,7 @@ class CallTracker(LeaderClient):
 
     def _give_up_timed_out(self, now_s: float) -> None:
         for call, until_s in list(self._timed_out.items()):
-            if until_s > now_s:
+            if max(until_s, self._patient_until_s) > now_s:
                 return
             del self._timed_out[call]
             if call.ending is None:
@@ -690,6 +705,12 @@ class CallTracker(LeaderClient):
     def kept(self, message: Kept) -> None:
         if self._session is not None:
             self._session.kept(message)
+
+    @override
+    def handing_over(self, as_of_s: float, now_s: float) -> None:
+        super().handing_over(as_of_s, now_s)
+        if self._session is not None:
+            self._session.handing_over(as_of_s, now_s)
 
     @override
     def broken(self, error: BaseException) -> None:

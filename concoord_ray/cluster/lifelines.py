@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from concoord_ray.client.calls import GIVES_BACK, PendingCall
+from concoord_ray.client.calls import GIVES_BACK, Patience, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.cluster.attachment import Attachment, attachments
 from concoord_ray.errors import QuorumLost
@@ -127,7 +127,7 @@ class Lifeline:
         timeout_s = client.boot.config.quorum_timeout_s
         client.wait_until_open(timeout_s)  # The object is kept in the name of a session, so one must be open.
         what = Keeping.FOR_GOOD if token is None else Keeping.GIVES
-        if not _is_confirmed(_keep(client, what, (self._handle_ref,)), timeout_s):
+        if not _is_confirmed(client, _keep(client, what, (self._handle_ref,)), timeout_s):
             raise QuorumLost(
                 f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
                 f"one, the handle of an unnamed object cannot be given to others, since nobody would keep the object "
@@ -157,8 +157,10 @@ def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...]) -> 
     return call
 
 
-def _is_confirmed(call: PendingCall, timeout_s: float) -> bool:
-    call.wait(timeout_s)
+def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
+    patience = Patience(timeout_s, client.tracker.is_handing_over)
+    while not (call.wait(timeout_s / 10) or patience.is_over()):
+        pass
     return isinstance(call.ending, Reply)
 
 
@@ -197,7 +199,7 @@ def _keep_for_child() -> None:
     handle_refs = tuple(lifeline._handle_ref for lifeline in tuple(_lifelines))
     for attachment in attachments() if handle_refs else ():
         client = attachment.client
-        if not _is_confirmed(_keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
+        if not _is_confirmed(client, _keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 
 

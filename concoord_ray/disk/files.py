@@ -521,12 +521,14 @@ class SnapshotFiles:
                 path.rename(snapshot_path(self._directory, slot_of(path)))
                 sync_directory(self._directory)
 
-    def begin(self) -> tuple[int, bytes] | None:
-        """Record that the first view is decided, and return the ``newest`` snapshot."""
+    def begin(self, known: tuple[int, bytes] | None = None) -> tuple[int, bytes] | None:
+        """Record that the first view is decided, and return the ``newest`` snapshot, unless that is ``known``."""
         self.adopt_seed()
         with machine_faults(self._directory):
             (self._directory / HAS_BEGUN).touch()
-        return self.newest()
+        if known is not None:
+            self._last = snapshot_path(self._directory, known[0])
+        return known or self.newest()
 
     def newest(self) -> tuple[int, bytes] | None:
         """Return the slot and content of the newest undamaged snapshot, or None if there is none.

@@ -291,6 +291,15 @@ class Replica:
             self.outputs.decisions[:] = self.learner.page(slot, self.learner.log_bytes)
         return reaches_back
 
+    def may_change_view(self, now_s: float) -> bool:
+        """Return whether this replica leads, and could propose a stop-sign now."""
+        return not self.view.is_last and self.leader.may_propose and self._epoch_sync.is_complete(self.view, now_s)
+
+    def end(self, now_s: float) -> None:
+        """Serve no more clients, and propose the last view as soon as this replica can."""
+        self.is_ending = True
+        self._reconfigure(now_s)
+
     def abdicate(self, now_s: float) -> None:
         """Stop leading, and let another replica lead."""
         self._step_down(None, self.leader.ballot, now_s)
@@ -531,7 +540,7 @@ class Replica:
     def _reconfigure(self, now_s: float) -> None:
         """Propose a stop-sign if the membership should change and the last view change is complete."""
         view = self.view
-        if not view.is_last and self.leader.may_propose and self._epoch_sync.is_complete(view, now_s):
+        if self.may_change_view(now_s):
             slot, log_bytes = self.leader.next_slot, self.learner.log_bytes
             following = (
                 replace(view, epoch=view.epoch + 1, first_slot=slot + 1, is_last=True)

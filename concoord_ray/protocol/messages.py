@@ -82,10 +82,25 @@ class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
     method: str
 
 
+class HandingOver(_ServiceMessage, frozen=True, array_like=True, tag=31):
+    """Replica to client, in answer to a ``KeepAlive``: the ensemble is passing to another cluster, so be patient.
+
+    The old run serves no more calls. At ``as_of_ns``, on the client's clock, the hand-over was making progress, and the
+    next run had not claimed the archive. So no lease runs out from now until a whole lease after that moment.
+    """
+
+    as_of_ns: int
+
+    @classmethod
+    def answering(cls, probe: KeepAlive, age_s: float) -> HandingOver:
+        """Return the answer of a replica that last knew all this to be true ``age_s`` ago."""
+        return cls(probe.sent_ns - int(age_s * 1e9))
+
+
 class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
     """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
 
     messages: list[Request | Read | Reply]
 
 
-ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, Burst]
+ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst]

@@ -24,10 +24,10 @@ from concoord_ray.archive.chain import Chain, fenced_name, time_text
 from concoord_ray.archive.link import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
 from concoord_ray.archive.writer import ChainWriter
 from concoord_ray.disk.files import directory_of, write_file
-from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
-from concoord_ray.paxos.messages import Role
+from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
+from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.segments import Segment
-from concoord_ray.roles.directory import ArchiveReport, Boot, HostInfo, MemberReport
+from concoord_ray.roles.directory import ArchiveReport, Boot, HostInfo, MemberReport, Moved
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
@@ -127,6 +127,15 @@ class Archiver:
         if named is not None:
             self._begin(_SNAPSHOT, self._upload(named, snapshot))
 
+    def redirect(self, members: Iterable[Member]) -> None:
+        """Send the clients and gateways among ``members`` to the successor, if this run's release names one."""
+        successor = None if self.writer.last is None else self.writer.last.successor
+        listed = () if successor is None else successor.members
+        found = tuple((each, Address(host, port)) for each, host, port in listed if each.role is Role.REGISTRY)
+        for member in list(members) if found else ():
+            if member.role in (Role.CLIENT, Role.GATEWAY):
+                self._participant.send(member, Moved(found))
+
     def measure(self, meter: Meter) -> None:
         """Set the archive's gauges. They are 0 on followers."""
         report = self.report
@@ -177,8 +186,13 @@ class Archiver:
             return
         before, self._reported_link = writer.last, msgspec.msgpack.encode(replace(result.link, members=()))
         writer.found(result.link, is_whole=result.is_whole, was_writing=written is not None)
+        if not self._service.state.trials.failure:  # There is no release without a snapshot.
+            self._service.progress_at_s = writer.progress_at_s
+        if written is not None and writer.may_end(self._service.replica, now_s):
+            self._service.end(now_s)
         if writer.is_over:
             self._service.end(now_s)
+            self.redirect(self._participant.links.members())
             if not writer.is_released:
                 self._log(self._fenced())
         elif not result.is_whole:

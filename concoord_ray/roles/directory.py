@@ -85,7 +85,7 @@ def gateway_index(node_id: str) -> int:
 
 
 class MembersChanged(Exception):
-    """The ensemble has passed from one cluster to another. A client must forget all members that it knew."""
+    """The ensemble has passed from one cluster to another. A client must forget the members of the first."""
 
 
 class Discovery(Protocol):
@@ -231,6 +231,12 @@ class AskDirectory(msgspec.Struct, frozen=True, array_like=True, tag=44, tag_fie
 
     Clients that cannot ask Ray where the registries are now send this to the replicas.
     """
+
+
+class Moved(msgspec.Struct, frozen=True, array_like=True, tag=48, tag_field="type"):
+    """Leader to client: my run has released the archive to another cluster. Forget its members, and ask these."""
+
+    registries: tuple[tuple[Member, Address], ...]
 
 
 @dataclass(slots=True)

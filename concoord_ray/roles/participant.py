@@ -182,6 +182,12 @@ class Participant(LinksOwner):
         self._registries: dict[int, Member] = {}
         #: Time of each connected registry's last message.
         self._heard_at_s: dict[Member, float] = {}
+        #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
+        self.is_leaderless = False
+        #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
+        self._left: set[Member] = set()
+        #: Whether the next registries that are found are of another run than those found before.
+        self._has_run_changed = False
         self._tick_interval_s = tick_interval_s
         self._ticker: asyncio.TimerHandle | None = None
         self._tick_at_s = -math.inf
@@ -279,6 +285,12 @@ class Participant(LinksOwner):
         self._directory_cache.told(source, directory, time.monotonic(), self.links.is_linked)
         self._owner.directory_changed(directory)
 
+    def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
+        """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
+        self._left = set(self.links.targets(Role.REGISTRY)) - {member for member, _ in registries}
+        self._forget_members()
+        self.links.aim(Role.REGISTRY, (Target(*each) for each in registries))
+
     def send(self, to: Member, message: WireMessage) -> None:
         """Send a message; it is lost if the member is not connected."""
         self.links.send(to, to_payload(message), urgent=type(message) in URGENT)
@@ -371,7 +383,7 @@ class Participant(LinksOwner):
             silent_since_s = began_s - SILENT_AFTER_S
             heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
-            if set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
+            if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
                 await self._look_for_registries(own)
                 if self._host is None:
                     self._ask_replicas()
@@ -388,12 +400,18 @@ class Participant(LinksOwner):
         try:
             found = await self._discovery.registries()
         except MembersChanged:
-            self._forget_members()
+            self._has_run_changed = True
             await self._look_for_registries(own)
             return
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
             return
+        named = {Member(Role.REGISTRY, index, incarnation) for index, (_, incarnation) in found.items()}
+        if not named or named & self._left:
+            return
+        if self._has_run_changed and named.isdisjoint(self.links.targets(Role.REGISTRY)):
+            self._forget_members()
+        self._has_run_changed = False
         known = self.links.targets(Role.REGISTRY).items()
         newest = {position_of(index): index for index in sorted(found)}
         targets = [

@@ -9,23 +9,26 @@ the replies over the connections that the service remembers.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import random
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, get_args
 
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.link import Successor
 from concoord_ray.disk.files import SnapshotFiles, open_furthest
 from concoord_ray.disk.scratch import ScratchSnapshots
-from concoord_ray.errors import ConfigurationError, StorageFailed
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.links import Links
 from concoord_ray.paxos.log import Learner, is_long
@@ -33,7 +36,7 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import NOOP, Reading, Verdict
-from concoord_ray.protocol.messages import KeepAlive, Read, Reply, Request, ServiceMessage
+from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.archiver import Archiver
@@ -107,6 +110,13 @@ class ReplicaRole(ParticipantOwner):
         self._is_displaced = False
         self._view: View | None = None
         self._seed: bytes | None = None
+        #: The executor's report on having loaded ``_seed``, and an event that is set once there is that report.
+        self._loaded: Applied | None = None
+        self._has_loaded = asyncio.Event()
+        #: For ``HandingOver`` before the first view: see ``expect_seed``.
+        self._progress_at_s: float | None = None
+        #: Set when a client or a gateway connects before the first view. A host sends them here after its release.
+        self.is_called = asyncio.Event()
         self._has_view = False
         #: Pending calls of ``snapshot``: the slot that the snapshot must have reached, and the future for the result.
         self._snapshot_requests: list[tuple[int, asyncio.Future[ChunkedBytes]]] = []
@@ -146,7 +156,9 @@ class ReplicaRole(ParticipantOwner):
         return await asyncio.to_thread(bytes, await asked)
 
     async def seed(self, snapshot: bytes) -> None:
-        """Give the replica the snapshot from which a recovered ensemble starts.
+        """Give the replica the snapshot from which its run starts, and wait until that is on disk and loaded.
+
+        So the replica can serve as soon as the first view is decided.
 
         Raises ConfigurationError if the replica has already started without that snapshot.
         """
@@ -155,8 +167,27 @@ class ReplicaRole(ParticipantOwner):
                 f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without "
                 f"the recovered state. Call concoord.recover({self.participant.boot.name!r}) again."
             )
-        self._seed = snapshot
+        assert self._supervisor is not None
+        self._seed, self._loaded = snapshot, None
+        self._has_loaded.clear()
+        self._supervisor.restore(ChunkedBytes.of(snapshot))
         await self._snapshot_store.begin_with(snapshot)
+        await self._has_loaded.wait()
+
+    async def expect_seed(self, after_link: int) -> None:
+        """Have clients wait, because this run is getting its state, and is to claim the archive after this link.
+
+        Call this again and again while that makes progress. It has no effect once any run has claimed the archive,
+        because leases may run out from then on.
+        """
+        began_s = time.monotonic()
+        with contextlib.suppress(ArchiveUnavailable):  # Then the claim cannot be written either.
+            if not await asyncio.to_thread(self._bucket.exists, key_of(after_link + 1)):
+                self._progress_at_s = max(began_s, self._progress_at_s or 0.0)
+
+    @cached_property
+    def _bucket(self) -> Bucket:
+        return Chain(self._config.archive, self.participant.boot.name).bucket
 
     def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
@@ -187,10 +218,9 @@ class ReplicaRole(ParticipantOwner):
         return is_done
 
     def end_run(self, successor: Successor | None = None) -> None:
-        """Stop serving for good. If this replica leads, now or later, it releases the archive (Rule A4)."""
-        if self._archiver is not None and self._service is not None:
-            self._archiver.writer.hands_over_to = successor
-            self._service.end(time.monotonic())
+        """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4)."""
+        if self._archiver is not None:
+            self._archiver.writer.is_asked_to_end, self._archiver.writer.hands_over_to = True, successor
 
     def archive_snapshot(self, slot: int) -> None:
         """Ask for a snapshot that covers every slot below ``slot`` to be uploaded, if this replica leads."""
@@ -201,7 +231,7 @@ class ReplicaRole(ParticipantOwner):
         config = self._config
         view = await self._discovery.view()
         self._has_view = True
-        saved = await asyncio.to_thread(self._snapshot_store.newest)
+        saved = await asyncio.to_thread(self._snapshot_store.newest, self._seed)
         now_s = time.monotonic()
         rng = random.Random(self.participant.me.incarnation)
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
@@ -211,7 +241,11 @@ class ReplicaRole(ParticipantOwner):
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
-            self._seed = None
+        if start is self._seed and self._loaded is not None:
+            self._service.state.install = None  # The executor has that state already.
+            self._executed(self._loaded, [])
+        self._seed = self._loaded = None
+        self._has_loaded.set()
         self._aim(replica.view)
         for member in self.participant.links.members():
             self._service.connected(member, now_s)
@@ -222,8 +256,9 @@ class ReplicaRole(ParticipantOwner):
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         service = self._service
-        if service is None:
-            return  # Not started yet: peers and clients send again.
+        if service is None:  # Not started yet: peers and clients send again.
+            self._ask_for_patience(source, messages)
+            return
         now_s = time.monotonic()
         message: Any
         for message in messages:
@@ -238,11 +273,20 @@ class ReplicaRole(ParticipantOwner):
             service.flush(time.monotonic(), time.time_ns())
         self._perform()
 
+    def _ask_for_patience(self, client: Member, messages: list[WireMessage]) -> None:
+        for message in messages:
+            if type(message) is KeepAlive and self._progress_at_s is not None:
+                self.participant.send(client, HandingOver.answering(message, time.monotonic() - self._progress_at_s))
+
     @override
     def connected(self, member: Member) -> None:
         if self._service is not None:
             self._service.connected(member, time.monotonic())
             self._perform()
+        elif member.role in (Role.CLIENT, Role.GATEWAY):
+            self.is_called.set()
+        if self._archiver is not None:
+            self._archiver.redirect([member])
 
     @override
     def disconnected(self, member: Member) -> None:
@@ -271,6 +315,8 @@ class ReplicaRole(ParticipantOwner):
         self._is_resting = False
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
+            if supervisor is not None and self._seed is not None:
+                supervisor.tick(now_s)  # Loading the seed may hang.
             return
         if not service.replica.is_leader:
             supervisor.drop_reads()
@@ -550,6 +596,8 @@ class ReplicaRole(ParticipantOwner):
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:
         service = self._service
         if service is None:
+            self._loaded = applied
+            self._has_loaded.set()
             return
         if applied is not None:
             self._monitor.executed(service, applied, time.monotonic())
@@ -665,9 +713,13 @@ class SnapshotStore:
         async with self._disk_lock:
             self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
 
-    def newest(self) -> bytes | None:
-        """Return the snapshot to start from, if any. Call it only after the first view is decided."""
-        found = self._files.begin()
+    def newest(self, seed: bytes | None = None) -> bytes | None:
+        """Return the snapshot to start from, if any. Call it only after the first view is decided.
+
+        ``seed`` is the snapshot that was last given to ``begin_with``. It is not read again from its file.
+        """
+        known = None if seed is None or header(seed).next_slot != self._files.reach else (self._files.reach, seed)
+        found = self._files.begin(known) if isinstance(self._files, SnapshotFiles) else known or self._files.begin()
         if isinstance(self._files, SnapshotFiles):
             log = StoredLog(self._boot, self._files, self.schedule)
             log.resume(0 if found is None else found[0])

@@ -32,6 +32,7 @@ from concoord_ray.protocol.commands import LARGE_BYTES, Outcome, Verdict
 from concoord_ray.protocol.messages import (
     Burst,
     Busy,
+    HandingOver,
     HeldUp,
     KeepAlive,
     Kept,
@@ -43,7 +44,7 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
-from concoord_ray.roles.directory import AskDirectory, Directory, Report
+from concoord_ray.roles.directory import AskDirectory, Directory, Moved, Report
 
 
 class WatchProcess(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):
@@ -99,8 +100,8 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict,
-    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, Burst,
-    Report, Directory, AskDirectory, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
+    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
+    Report, Directory, AskDirectory, Moved, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 
 #: Messages that overtake large values in the send queue: heartbeats, and small messages on which the progress of

@@ -54,6 +54,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.messages import (
     Busy,
+    HandingOver,
     HeldUp,
     KeepAlive,
     Kept,
@@ -408,6 +409,8 @@ class Service:
         self._least_token = generation << GENERATION_SHIFT
         self._raised: dict[tuple[int, int], None] = {}
         self.quarantined: tuple[Quarantine, ...] = ()
+        #: For ``HandingOver``: when this run was last known to be on its way to a release. The role sets it.
+        self.progress_at_s: float | None = None
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has work to do: commands to propose, or reads that can go to their next stage."""
@@ -486,7 +489,7 @@ class Service:
 
     def end(self, now_s: float) -> None:
         """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
-        self.replica.is_ending = True
+        self.replica.end(now_s)
         self._notice_leadership(now_s)
 
     def crowded(self, client: Member) -> None:
@@ -547,6 +550,8 @@ class Service:
         """Handle a message from a client or gateway."""
         if self.replica.is_ending:  # Do not answer calls: clients will send them to the next run.
             self._tell_standing(client)
+            if type(message) is KeepAlive and self.progress_at_s is not None and self.replica.view.is_last:
+                self.to_clients.append((client, HandingOver.answering(message, now_s - self.progress_at_s)))
         elif not self.replica.leader.is_leading:
             self._tell_standing(client)
             if type(message) is KeepAlive and message.session == 0:

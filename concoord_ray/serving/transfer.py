@@ -294,6 +294,8 @@ class SnapshotSchedule:
             return truncation.applied_slot >= self.durable_slot
         if self._is_writing or truncation.applied_slot <= self.durable_slot:
             return False
+        if view.is_last:  # The log grows no more, and callers wait for the leader's snapshot for the archive.
+            return self.durable_slot < self.wanted_slot
         is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _LEAST_AGEING_BYTES)
         growth = self._log_bytes / max(self._last_bytes, self._least_bytes)
         if replica.is_leader and truncation.present(view) >= COPIES:
@@ -352,7 +354,7 @@ class Trials:
         It should if the pause after the last trial is over, and either that trial failed or new slots were applied.
         """
         is_worth_it = bool(self.failure) or replica.truncation.applied_slot > self.seen_slot
-        return is_worth_it and not replica.is_leader and now_s >= self._not_before_s
+        return is_worth_it and not (replica.is_leader or replica.is_ending) and now_s >= self._not_before_s
 
     def made(self, snapshot: Snapshot, now_s: float) -> None:
         """Record a snapshot that was taken or restored successfully."""
