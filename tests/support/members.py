@@ -52,9 +52,13 @@ class Members:
         replicas: int = 1,
         after: Members | None = None,
         is_recovery: bool = False,
+        is_guest: bool = False,
         **settings: Any,
     ) -> None:
-        """Start empty, or with the state of ``after``: as after a hand-over, or with ``is_recovery`` a sudden loss."""
+        """Start empty, or with the state of ``after``: as after a hand-over, or with ``is_recovery`` a sudden loss.
+
+        With ``is_guest``, the members get no state, and wait for ``begin``.
+        """
         self.config = Config(acceptors=acceptors, replicas=replicas, **settings)
         self.name = name
         self.ensemble = os.urandom(16).hex()
@@ -73,19 +77,25 @@ class Members:
         for role, count in ((Role.REGISTRY, 1), (Role.ACCEPTOR, acceptors), (Role.REPLICA, replicas)):
             for index in range(count):
                 self.start(role, index)
-        voters = tuple(self.roles[Role.ACCEPTOR, index].participant.me for index in range(acceptors))
-        if self.config.archive:
+        if self.config.archive and not is_guest:
             assert Chain(self.config.archive, name).claim(run_info(self.boot(Role.REPLICA, 0)), None)
         first_slot = 0
-        if after is not None:
+        if after is not None and not is_guest:
             state = after.state()
             first_slot, seed = state.next_slot, state.moved_to(self.ensemble, 1)
             for index in range(replicas):
                 self._run(self.roles[Role.REPLICA, index].seed(seed))
-        self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, tuple(range(replicas)), first_slot))
+        if not is_guest:
+            self.begin(first_slot)
         self.client = Client(self.boot(Role.CLIENT, 0), None, "a test")
         self.client.learn(self.directory())
         self.client.start()
+
+    def begin(self, first_slot: int) -> None:
+        """Decide the first view."""
+        voters = tuple(role.participant.me for (kind, _), role in self.roles.items() if kind is Role.ACCEPTOR)
+        replicas = tuple(index for kind, index in self.roles if kind is Role.REPLICA)
+        self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, replicas, first_slot))
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the start parameters of a member or client."""

@@ -1,0 +1,110 @@
+"""One run hands its archive to another: the shipped roles, and a client that cannot ask Ray where they are."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from concoord_ray import Counter
+from concoord_ray.archive import writer
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.link import ChainLink, LinkKind, Successor
+from concoord_ray.cluster.restoring import unloaded
+from concoord_ray.errors import ArchiveUnavailable
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.archiver import contacts, run_info
+from concoord_ray.roles.supervisor import Supervisor
+from tests.machine.log import calling
+from tests.support.members import PATIENCE_S, Members, members
+
+
+class Pair:
+    """An owner with one counter, and its guest."""
+
+    def __init__(self, blue: Members, green: Members) -> None:
+        self.blue, self.green = blue, green
+        self.chain = Chain(blue.config.archive, blue.name)
+        self.increment = calling(blue.create(Counter).object_id, "increment")
+        self.old, self.new = blue.roles[Role.REPLICA, 0], green.roles[Role.REPLICA, 0]
+        until(lambda: self.last().snapshot)
+
+    def last(self) -> ChainLink:
+        return self.chain.end().link
+
+    def end(self) -> None:
+        successor = Successor("green", "second", contacts(self.green.directory().members))
+        self.blue._loop.call_soon_threadsafe(self.old.end_run, successor)
+
+    def claim(self, release: ChainLink) -> None:
+        assert self.chain.claim(run_info(self.green.boot(Role.REPLICA, 0)), release)
+
+
+def until(holds: Callable[[], object]) -> None:
+    until_s = time.monotonic() + PATIENCE_S
+    while not holds():
+        assert time.monotonic() < until_s
+        time.sleep(0.005)
+
+
+def refuse(*_: object) -> None:
+    raise ArchiveUnavailable("The bucket is down.")
+
+
+@pytest.fixture
+def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    monkeypatch.setattr(writer, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(writer, "_UPLOAD_RETRY_S", 0.01)
+    settings: dict[str, Any] = {"archive": f"file://{tmp_path}", "session_ttl_s": 2.0}
+    with members(**settings) as blue, members(after=blue, is_guest=True, **settings) as green:
+        yield Pair(blue, green)
+
+
+def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, may_upload, upload = pair.blue.client, threading.Event(), Chain.upload
+    monkeypatch.setattr(Chain, "upload", lambda *arguments: may_upload.wait(PATIENCE_S) and upload(*arguments))
+    assert client.call(pair.increment) == 1
+    pair.end()
+    until(lambda: client.tracker.requests.leader is None)
+    second = client.submit(pair.increment, wait_s=0.0)
+    until(client.tracker.is_handing_over)
+    may_upload.set()
+    until(lambda: pair.new.participant.me in client.tracker.participant.links.members())
+
+    release, leadership, began_s = pair.last(), client.tracker.requests._leadership, time.monotonic()
+    until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)
+    pair.green._run(pair.new.seed(unloaded(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
+    pair.claim(release)
+    progress_at_s = pair.new._progress_at_s
+    pair.green._run(pair.new.expect_seed(release.number))
+    assert pair.new._progress_at_s == progress_at_s  # Another replica may lead by now, and end sessions.
+
+    monkeypatch.delattr(Supervisor, "restore")  # The state was loaded before the claim.
+    pair.green.begin(release.next_slot)
+    assert second.result(PATIENCE_S) == 2
+
+
+def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: Pair) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Bucket, "create", refuse)
+        pair.end()
+        until(lambda: pair.old._archiver.report.error)
+        assert pair.blue.client.call(pair.increment) == 1
+    until(lambda: pair.last().kind is LinkKind.RELEASE)
+
+
+def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Chain, "upload", refuse)
+    chain_writer: Any = pair.old._archiver.writer
+    pair.end()
+    until(lambda: chain_writer._failed_uploads >= writer._HOPEFUL_UPLOADS)
+    progress_at_s, number = chain_writer.progress_at_s, pair.last().number
+    until(lambda: pair.last().number > number + 2)
+    assert pair.old._service.progress_at_s == progress_at_s
