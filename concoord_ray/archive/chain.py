@@ -103,10 +103,11 @@ class Chain:
 
     def after(self, known: ChainLink) -> ChainLink:
         """Return the last link, given a recent one. This is one request if ``known`` is still the last."""
-        following = self.find(known.number + 1)
-        if following is None:
-            return known
-        return following if self.find(following.number + 1) is None else self.last() or following
+        for _ in range(_NEIGHBOURS):  # A listing takes as many requests.
+            if (following := self.find(known.number + 1)) is None:
+                return known
+            known = following
+        return self.last() or known
 
     def end(self, known: ChainLink | None = None) -> ChainEnd:
         """Return the end of a chain that has been claimed.

@@ -536,6 +536,19 @@ class ReplicaActor(RoleActor):
         #: For each replay in progress, the number of slots that it has executed.
         self._replays: dict[str, int] = {}
         await super().__init__(boot, revive)
+        if self._boot.config.archive:
+            self._waking = asyncio.get_running_loop().create_task(self._keep_waking())
+
+    async def _keep_waking(self) -> None:
+        """Wake the liaison when clients come to a guest's replica, since their host has then released the archive."""
+        is_called = (await self._replica()).is_called
+        while await is_called.wait():
+            is_called.clear()
+            try:
+                if liaison := await asyncio.to_thread(find_actor, Plan.of(self._boot).liaison_name):
+                    liaison.wake.remote()
+            except Exception as error:  # Ray raises various errors while its GCS is away.
+                logger.info("cannot wake the liaison (%s); it looks by itself soon", error)
 
     async def replay(self, key: str, saved: SavedState, timeout_s: float) -> bytes:
         """Replay ``saved`` on another thread, and return the resulting snapshot. The replica's state is not changed."""
@@ -560,6 +573,10 @@ class ReplicaActor(RoleActor):
     async def seed(self, snapshot: bytes) -> None:
         """Load the snapshot from which a recovered ensemble begins."""
         await (await self._replica()).seed(snapshot)
+
+    async def expect_seed(self, after_link: int) -> None:
+        """Have clients wait, because this run is getting its state, and is to claim the archive after this link."""
+        await (await self._replica()).expect_seed(after_link)
 
     async def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""

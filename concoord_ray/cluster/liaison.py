@@ -47,7 +47,7 @@ from concoord_ray.cluster.lookout import Look, Lookout
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.cluster.restart import find_replaced, next_generation
-from concoord_ray.cluster.restoring import OnProgress, Restored, unobserved
+from concoord_ray.cluster.restoring import OnProgress, Restored, unloaded, unobserved
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
@@ -64,13 +64,15 @@ from concoord_ray.roles.precedence import claim_precedence
 logger = logging.getLogger(__name__)
 
 #: The time between two looks: as a rule; during a hand-over; and while nothing is to be expected, or after an error.
-_ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.05, 2.0
+_ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.2, 2.0
 #: How long a cluster waits for the owner's secret, and how often it repeats a request, which another may have replaced.
 _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
 #: How often a guest checks that its offer still has its members' addresses.
 _OFFER_INTERVAL_S = 5.0
 #: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
 _START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 30.0, 3600.0
+#: Callers stop waiting for a hand-over once so many attempts to claim have failed.
+_HOPEFUL_CLAIMS = 3
 #: The settings that a first run does not inherit from the archive's last owner.
 _OF_CLUSTER = ("acceptors", "replicas", "registries")
 
@@ -270,6 +272,8 @@ class Liaison:
         self._offer_at_s = 0.0
         #: When to repeat the request for a hand-over; 0 if none has been made.
         self._ask_at_s = 0.0
+        #: How often the current run has begun to claim.
+        self._attempts = 0
 
     def run(self) -> None:
         """Take steps until the cluster has no run any more."""
@@ -332,7 +336,10 @@ class Liaison:
 
     def _perform(self, run: Run, step: Follow | Claim | Release, look: Look, until_s: float) -> float:
         if isinstance(step, Claim):
-            self._claim(run, step.after_link, look.last, until_s)
+            self._attempts += 1
+            is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
+            with ownership.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
+                self._claim(run, step.after_link, look.last, until_s)
         elif isinstance(step, Release):
             ownership.end_run(run.plan, step.successor)
             if run.standing is Standing.OWNER:
@@ -376,6 +383,7 @@ class Liaison:
         reports = members.await_members(plan, time.monotonic() + _START_TIMEOUT_S)
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
         if known != (owner, guest):
+            unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
             offer(self._lookout.chain.bucket, owner, guest)
         self._offered, self._offer_at_s = (owner, guest), time.monotonic() + _OFFER_INTERVAL_S
         return guest
@@ -386,6 +394,7 @@ class Liaison:
         last = None if step.standing is Standing.CLIENT and step.secret is Secret.KEPT else look.last
         plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
         if plan is not None and records.succeed(run, _placed(Run(plan), run.place, step, last)):
+            self._attempts = 0
             members.remove_succeeded(old, plan)
 
     def _end(self, run: Run, look: Look) -> None:

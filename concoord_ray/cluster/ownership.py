@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -27,6 +29,7 @@ from concoord_ray.roles.directory import ArchiveReport, MemberReport
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.05
+_PROGRESS_INTERVAL_S = 0.5
 _PROBE_TIMEOUT_S = 3.0
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _PATIENCE_S = 15.0
@@ -70,6 +73,22 @@ def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
     if others := [each for each in plan.replaced if each.partition(".")[0] != plan.ensemble]:
         text = "the archive takes precedence over these data in %s/%s, which may be deleted: %s"
         logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
+
+
+@contextlib.contextmanager
+def callers_waiting(plan: Plan, after_link: int) -> Iterator[None]:
+    """During a block that gets the state for a claim, have the run's replicas tell clients that it makes progress."""
+    is_done = threading.Event()
+
+    def keep_telling() -> None:
+        while not is_done.wait(_PROGRESS_INTERVAL_S):
+            _tell_replicas(plan, "expect_seed", after_link)
+
+    threading.Thread(target=keep_telling, name="concoord-progress", daemon=True).start()
+    try:
+        yield
+    finally:
+        is_done.set()
 
 
 def claim(plan: Plan, previous: ChainLink | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:

@@ -97,6 +97,7 @@ def test_a_call_that_was_never_sent_keeps_its_deadline(caller: Waiting) -> None:
 
 def test_a_lease_that_ran_out_before_the_hand_over_is_not_renewed_by_it(caller: Waiting) -> None:
     caller.pause(11.0)
+    caller.starts()
     caller.waits(3.0, has_progress=True)
     assert caller.tracker.is_handing_over()
     assert caller.tracker.may_have_expired()

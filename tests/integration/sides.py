@@ -93,7 +93,7 @@ def named(cls: Any, name: str) -> Any:
 def keep_counting(way: str, stop: str) -> Outcome:
     """Increment the counter in one way, until the file ``stop`` exists or a call fails."""
     counter, lock, tokens = named(concoord.Counter, "count"), named(concoord.Lock, "shared"), [0]
-    outcome = Outcome()
+    outcome, free = Outcome(), named(concoord.Lock, f"free for {stop}")
 
     def under_lock() -> None:
         with lock as token:
@@ -103,6 +103,7 @@ def keep_counting(way: str, stop: str) -> Outcome:
 
     steps: dict[str, Callable[[], None]] = {
         "direct": lambda: outcome.counts.append(counter.increment()),
+        "without waiting": lambda: free.acquire(blocking=False) and free.release(),
         "remote": lambda: outcome.counts.append(ray.get(counter.increment.remote())),
         "aio": lambda: outcome.counts.append(asyncio.run(counter.increment.aio())),
         "task": under_lock,
@@ -121,9 +122,9 @@ def keep_counting(way: str, stop: str) -> Outcome:
 
 
 def start_load(stop: str) -> None:
-    """Count from three threads of the driver, and under the shared lock from a task."""
+    """Call from four threads of the driver, and count under the shared lock from a task."""
     outcomes: dict[str, Outcome] = {}
-    ways = ("direct", "remote", "aio")
+    ways = ("direct", "remote", "aio", "without waiting")
 
     def run(way: str) -> None:
         outcomes[way] = keep_counting(way, stop)
