@@ -46,7 +46,7 @@ class Standing(str, enum.Enum):
     #: Its members are being given their state. Then it writes its claim, and decides their first view.
     CLAIMING = "claiming"
     OWNER = "owner"
-    #: It serves no more calls, and writes its final state and its release.
+    #: It stops serving as soon as it can, and writes its final state and its release.
     RELEASING = "releasing"
 
 

@@ -172,7 +172,7 @@ def _not_stopped(run: Run) -> Exception:
         return ownership.trouble(plan, ownership.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
     if run.standing is Standing.RELEASING and not ((report := ownership.find_report(plan)) and report.is_over):
-        outcome = f"It serves no calls any more, and goes on trying. {again}, and what the archive lacks is lost."
+        outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
         return ownership.trouble(plan, report, outcome)
     return ArchiveUnavailable(
         f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.hindrance}".strip()
