@@ -287,7 +287,7 @@ class Participant(LinksOwner):
 
     def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
         """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
-        self._left = set(self.links.targets(Role.REGISTRY)) - {member for member, _ in registries}
+        self._left = set(self.links.targets(Role.REGISTRY)).difference(dict(registries)) or self._left
         self._forget_members()
         self.links.aim(Role.REGISTRY, (Target(*each) for each in registries))
 
