@@ -140,6 +140,7 @@ class Members:
     def close(self) -> None:
         """Stop the client and all members."""
         self.client.close()
+        self._loop.call_soon_threadsafe(self._view.cancel)  # The members of a guest may still wait for it.
         for role, index in list(self.roles):
             self.stop(role, index)
         self._loop.call_soon_threadsafe(self._loop.stop)
