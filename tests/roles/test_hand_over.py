@@ -94,9 +94,10 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
 def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: Pair) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Bucket, "create", refuse)
-        pair.end()
-        until(lambda: pair.old._archiver.report.error)
         assert pair.blue.client.call(pair.increment) == 1
+        until(lambda: pair.old._archiver.report.error)
+        pair.end()
+        assert [pair.blue.client.call(pair.increment) for _ in range(2)] == [2, 3]
     until(lambda: pair.last().kind is LinkKind.RELEASE)
 
 
