@@ -221,6 +221,7 @@ class ReplicaRole(ParticipantOwner):
         """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4)."""
         if self._archiver is not None:
             self._archiver.writer.is_asked_to_end, self._archiver.writer.hands_over_to = True, successor
+            self.participant.fail_stop.step(self._wake)
 
     def archive_snapshot(self, slot: int) -> None:
         """Ask for a snapshot that covers every slot below ``slot`` to be uploaded, if this replica leads."""
