@@ -205,7 +205,8 @@ def _plan_of(
         text = "%r keeps its history for %g s as the archive's owner does, and not only for the %g s given here"
         logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
         config = replace(config, archive_retention_s=step.least_retention_s)
-    ensemble = step.ensemble or (uuid.uuid4().hex if last is None else recovered_id(last.owner.ensemble))
+    new_id = uuid.uuid4().hex
+    ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
     run_id = records.new_run_id()
     history = f"{ensemble}.{run_id}" if step.ensemble else ""
     return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, history, cluster)

@@ -229,7 +229,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
         return
     actors.kill(plan.liaison_name)
     actors.kill(plan.reconciler_name)
-    gateways = _announce_shutdown(plan, following and following.plan)
+    gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
         ownership.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:

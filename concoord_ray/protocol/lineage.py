@@ -9,8 +9,6 @@ or none, even if the object was created after the state that was recovered.
 
 from __future__ import annotations
 
-import secrets
-
 _SHARED_DIGITS = 16
 
 
@@ -29,6 +27,6 @@ def is_recovery(before: str, after: str) -> bool:
     return before != after and are_related(before, after)
 
 
-def recovered_id(ensemble: str) -> str:
-    """Return the id for a new ensemble that starts from a state of ``ensemble``."""
-    return lineage_of(ensemble) + secrets.token_hex(_SHARED_DIGITS // 2)
+def recovered_id(ensemble: str, random_id: str) -> str:
+    """Return the id for a new ensemble that starts from a state of ``ensemble``, given 32 random hexadecimal digits."""
+    return lineage_of(ensemble) + random_id[_SHARED_DIGITS:]

@@ -96,13 +96,13 @@ class _Probe:
 def _counts_handles() -> bool:
     ray.put(probe := _Probe())
     knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
-    return probe.is_counted and knows_restarts and worker.before_disconnect(int)
+    return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
 
 
 def _hears_of_drops() -> bool:
     dropped, ended = threading.Event(), threading.Event()
     kept = ray.put(None)  # Ray's core would end this process if the ref were gone before it has read the value.
-    worker.on_end(kept, lambda _: ended.set(), int)
+    worker.on_end(kept, lambda _: ended.set(), lambda: None)
     return ended.wait(_PATIENCE_S) and bool(worker.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
 
 
@@ -110,7 +110,7 @@ def _makes_refs() -> bool:
     refs = worker.OwnRefs()
     refs.bell().ring()
     ready = refs.ready("ready")
-    return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(int)
+    return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(lambda: None)
 
 
 def _stores_values() -> bool:

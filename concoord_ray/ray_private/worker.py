@@ -446,7 +446,7 @@ class OwnRefs:
         """
         found, buffer = self._context.serialize(value), None
         stored = StoredValue(key, self._address, found.metadata, value if type(value) is bytes else found.to_bytes())
-        failures = ray.exceptions.RayError, *signs_of_change()
+        failures: tuple[type[Exception], ...] = ray.exceptions.RayError, *signs_of_change()
         try:
             storing, until_s = store(stored), time.monotonic() + _STORE_WITHIN_S
             while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):

@@ -282,7 +282,7 @@ def successors(world: World) -> Iterator[World]:
 def check_settles(world: World, settled: set[World]) -> None:
     """Check Rule S8: heal the network, and let everybody take turns without faults. Time passes last."""
     world = world._replace(budget=0, clusters=tuple(each._replace(is_cut_off=False) for each in world.clusters))
-    way = []
+    way: list[World] = []
     while world not in settled:
         check(len(way) < 100, "S8: the clusters never settle")
         way.append(before := world)

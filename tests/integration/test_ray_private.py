@@ -144,7 +144,13 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
 
     actor = cast("Any", Trying).remote()
     assert ray.get(actor.losses.remote("", ""), timeout=120) == ""
-    of_signatures = ("retried in the same", "import shutdown", "is dropped", "another process", "keeps its CPU")
+    of_signatures: tuple[str, ...] = (
+        "retried in the same",
+        "import shutdown",
+        "is dropped",
+        "another process",
+        "keeps its CPU",
+    )
     of_signatures += ("is copied", "concoord drain", "--address", "Ray Client")
     of_names = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
     for how, expected in (("signatures", of_signatures), ("removed", of_names)):

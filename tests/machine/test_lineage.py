@@ -45,7 +45,7 @@ def test_a_hand_over_skips_no_ids_and_is_no_recovery(log: Log) -> None:
 
 
 def test_a_process_that_has_missed_several_losses_learns_of_the_first(log: Log) -> None:
-    second_id, third_id, first_end_ns = recovered_id(FIRST), recovered_id(FIRST), log.time_ns
+    second_id, third_id, first_end_ns = recovered_id(FIRST, "2" * 32), recovered_id(FIRST, "3" * 32), log.time_ns
     log.machines = [moved(bytes(each.snapshot()), FIRST, second_id, 5) for each in log.machines]
     log.pass_time(60)
     third = moved(bytes(log.machines[0].snapshot()), second_id, third_id, 6)

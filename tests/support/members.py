@@ -65,7 +65,7 @@ class Members:
         self.scratch = tempfile.TemporaryDirectory(prefix="concoord-members-")
         self._secret = os.urandom(32)
         if after is not None:
-            self.ensemble = recovered_id(after.ensemble) if is_recovery else after.ensemble
+            self.ensemble = recovered_id(after.ensemble, self.ensemble) if is_recovery else after.ensemble
             self._secret = self._secret if is_recovery else after._secret
         self._loop = asyncio.new_event_loop()
         self._threads = ThreadPoolExecutor()
