@@ -31,7 +31,7 @@ _REQUEST, _ANSWER, _OFFERS = "guests/request", "guests/answer", "guests/offers"
 _CIPHER = HPKE.AEAD.CHACHA20_POLY1305
 
 
-class _Request(msgspec.Struct, frozen=True):
+class _OwnerRequest(msgspec.Struct, frozen=True):
     """A request to the run ``run_id``: for a hand-over if it has a ``successor``, and else for the secret."""
 
     run_id: str
@@ -49,7 +49,7 @@ class _SealedSecret(msgspec.Struct, frozen=True):
 
 def ask_for_hand_over(bucket: Bucket, run_id: str, successor: Successor) -> None:
     """Ask a run to release the archive to ``successor``. Safe to repeat. Raises ArchiveUnavailable."""
-    bucket.put(_REQUEST, [msgspec.msgpack.encode(_Request(run_id, successor=successor))])
+    bucket.put(_REQUEST, [msgspec.msgpack.encode(_OwnerRequest(run_id, successor=successor))])
 
 
 def withdraw_request(bucket: Bucket) -> None:
@@ -83,7 +83,7 @@ class Applicant:
         self.head = ""
         self._bucket = bucket
         self._key = ECC.generate(curve="curve25519")
-        self._request = msgspec.msgpack.encode(_Request(run_id, self._key.public_key().export_key(format="raw")))
+        self._request = msgspec.msgpack.encode(_OwnerRequest(run_id, self._key.public_key().export_key(format="raw")))
 
     def ask(self) -> None:
         """Write the request. Safe to repeat. Raises ArchiveUnavailable."""
@@ -132,7 +132,7 @@ class Doorkeeper:
 
     def _answer_to(self, encoded: bytes) -> _SealedSecret | None:
         try:
-            request = msgspec.msgpack.decode(encoded, type=_Request)
+            request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
             if request.run_id != self._run_id:
                 return None
             if request.successor is not None:

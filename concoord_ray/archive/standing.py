@@ -112,14 +112,14 @@ class Writing(enum.Enum):
     OVER = enum.auto()
 
 
-class Host(msgspec.Struct, frozen=True):
+class HostRun(msgspec.Struct, frozen=True):
     """The run in another cluster whose members serve this cluster's clients."""
 
     run_id: str
     registries: tuple[Contact, ...]
 
     @classmethod
-    def of(cls, run_id: str, members: tuple[Contact, ...]) -> Host:
+    def of(cls, run_id: str, members: tuple[Contact, ...]) -> HostRun:
         """Return the host that has these members."""
         return cls(run_id, tuple(sorted(each for each in members if each.member.role is Role.REGISTRY)))
 
@@ -133,7 +133,7 @@ class Place(msgspec.Struct, frozen=True):
     #: Its current run. Both are None before the first.
     standing: Standing | None = None
     run: RunInfo | None = None
-    host: Host | None = None
+    host: HostRun | None = None
     #: Where the state of a claiming run comes from, and the number of the link that its claim follows. That number is 0
     #: if the archive was empty.
     source: Source = Source.ARCHIVE
@@ -215,14 +215,14 @@ class Begin(msgspec.Struct, frozen=True):
 class Follow(msgspec.Struct, frozen=True):
     """Point the cluster's clients at the members of ``host``."""
 
-    host: Host
+    host: HostRun
 
 
 class AskForHandOver(msgspec.Struct, frozen=True):
     """Ask the owner to release the archive to this cluster."""
 
 
-class Claim(msgspec.Struct, frozen=True):
+class ClaimAfter(msgspec.Struct, frozen=True):
     """Give the members their state, write the claim after this link unless it is written, and begin to serve."""
 
     after_link: int
@@ -238,7 +238,7 @@ class End(msgspec.Struct, frozen=True):
     """Remove the cluster's run, and tell its clients. Before the first run, and in a recovery, this is a refusal."""
 
 
-Step = Wait | Begin | Follow | AskForHandOver | Claim | Release | End
+Step = Wait | Begin | Follow | AskForHandOver | ClaimAfter | Release | End
 
 
 def next_step(place: Place, seen: Seen) -> Step:
@@ -261,11 +261,11 @@ def next_step(place: Place, seen: Seen) -> Step:
     return _beside_owner(place, seen, last)
 
 
-def after(place: Place, step: Follow | Claim | Release) -> Place:
+def after(place: Place, step: Follow | ClaimAfter | Release) -> Place:
     """Return the place that a run records before it takes a step."""
     if isinstance(step, Follow):
         return replace(place, host=step.host)
-    if isinstance(step, Claim):
+    if isinstance(step, ClaimAfter):
         return replace(place, standing=Standing.CLAIMING, host=None, after_link=step.after_link)
     return replace(place, standing=Standing.RELEASING, successor=step.successor)
 
@@ -275,7 +275,7 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
     if step.standing is Standing.CLAIMING:
         after_link = 0 if last is None else last.number
         return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
-    host = Host.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.host
+    host = HostRun.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.host
     return Place(place.cluster, place.wish, step.standing, run, host)
 
 
@@ -319,7 +319,7 @@ def _await_successor(place: Place, release: ChainLink) -> Follow | Wait:
 
 def _following(place: Place, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
     """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
-    host = Host.of(run_id, members)
+    host = HostRun.of(run_id, members)
     is_known = place.host is not None and place.host.run_id == run_id and host.registries in ((), place.host.registries)
     return None if is_known else Follow(host)
 
@@ -355,11 +355,11 @@ def _while_releasing(place: Place, seen: Seen) -> Step:
 def _while_claiming(place: Place, seen: Seen) -> Step:
     last = seen.last
     if _is_own(place, last):
-        return Claim(place.after_link)
+        return ClaimAfter(place.after_link)
     number = 0 if last is None else last.number
     is_vacant = number == place.after_link or (last is not None and last.owner.run_id == place.deposed)
     if is_vacant and _may_own(place, seen):
-        return Claim(number)
+        return ClaimAfter(number)
     return End() if place.wish is Wish.RECOVER else _as_client(place)
 
 
@@ -390,7 +390,7 @@ def _without_owner(place: Place, seen: Seen) -> Step:
         return Wait(Reason.SILENCE) if run else Begin(Standing.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
     owner = last.owner
     if is_released and run is not None and place.standing is Standing.GUEST and _may_follow(run, owner):
-        return Claim(last.number)
+        return ClaimAfter(last.number)
     ensemble = owner.ensemble if is_released else ""  # Without a release, the last calls may be missing.
     secret = Secret.KEPT if run is not None and run.ensemble == ensemble else Secret.NEW
     retention_s = 0.0 if run is None else owner.retention_s

@@ -29,7 +29,7 @@ from concoord_ray.archive.link import ChainLink, LinkKind, Successor
 from concoord_ray.archive.standing import (
     AskForHandOver,
     Begin,
-    Claim,
+    ClaimAfter,
     End,
     Follow,
     Place,
@@ -335,8 +335,8 @@ class Liaison:
             return self._perform(run, step, look, until_s)
         return 0.0
 
-    def _perform(self, run: Run, step: Follow | Claim | Release, look: Look, until_s: float) -> float:
-        if isinstance(step, Claim):
+    def _perform(self, run: Run, step: Follow | ClaimAfter | Release, look: Look, until_s: float) -> float:
+        if isinstance(step, ClaimAfter):
             self._attempts += 1
             is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
             with ownership.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():

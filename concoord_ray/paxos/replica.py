@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
-from concoord_ray.paxos.election import LeaderElection, QuorumCheck, Standing
+from concoord_ray.paxos.election import Candidacy, LeaderElection, QuorumCheck
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import Learner, LogRepair, Truncation
 from concoord_ray.paxos.membership import ViewPlanner
@@ -433,7 +433,7 @@ class Replica:
             self._log_repair.ask((source,), self.view.epoch, now_s)
 
     def _receive_following(self, message: Following, now_s: float) -> None:
-        is_asking = self.election.standing is Standing.CANDIDATE and now_s < self.election.scout_at_s
+        is_asking = self.election.standing is Candidacy.CANDIDATE and now_s < self.election.scout_at_s
         if is_asking and message.epoch == self.view.epoch and message.ballot >= self.election.leader_ballot:
             self._quorum_check.end()
             self.election.stand_back(now_s)
@@ -456,7 +456,7 @@ class Replica:
 
     def _scout(self, now_s: float) -> None:
         self._quorum_check.end()
-        self.election.standing = Standing.SCOUT
+        self.election.standing = Candidacy.SCOUT
         self.leader.scout(self.election.next_ballot(), self.learner.next_slot, now_s)
 
     def _receive_pong(self, source: Member, message: Pong, now_s: float) -> None:
@@ -486,7 +486,7 @@ class Replica:
         if message.promised > self.leader.ballot:
             self._preempted(message.promised, now_s)
         elif self.leader.receive_p1b(source, message, self.learner.value_of, now_s):
-            self.election.standing = Standing.LEADER
+            self.election.standing = Candidacy.LEADER
             self.election.leader = self.me
             self.election.leader_ballot = self.leader.ballot
             self._next_heartbeat_s = now_s

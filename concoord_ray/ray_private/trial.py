@@ -83,7 +83,7 @@ def _knows_this_worker() -> bool:
     return is_own_id and worker.is_worker() and worker.connection_check()()
 
 
-class _Probe:
+class _PickledProbe:
     """Records whether Ray would count an ObjectRef inside of it."""
 
     is_counted = False
@@ -94,7 +94,7 @@ class _Probe:
 
 
 def _counts_handles() -> bool:
-    ray.put(probe := _Probe())
+    ray.put(probe := _PickledProbe())
     knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
     return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
 

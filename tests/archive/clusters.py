@@ -18,7 +18,7 @@ from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Suc
 from concoord_ray.archive.standing import (
     AskForHandOver,
     Begin,
-    Claim,
+    ClaimAfter,
     End,
     Follow,
     Place,
@@ -197,10 +197,10 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
         yield world.having(index, place=None)
     elif isinstance(step, AskForHandOver) and seen is not None:
         yield world._replace(request=(seen.owner.run_id, offer_of(place)))
-    elif isinstance(step, (Follow, Claim, Release)):
+    elif isinstance(step, (Follow, ClaimAfter, Release)):
         place = standing.after(place, step)
         yield (world := world.having(index, place=place))
-        if isinstance(step, Claim):
+        if isinstance(step, ClaimAfter):
             is_claimed = seen is not None and seen.owner == place.run
             if claimed := world if is_claimed else claim(world, index, step.after_link):
                 yield claimed

@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.archive import standing
 from concoord_ray.archive.link import Successor
-from concoord_ray.archive.standing import End, Host, Place, Reason, Release, Standing, Wait, Wish, Writing, next_step
+from concoord_ray.archive.standing import End, HostRun, Place, Reason, Release, Standing, Wait, Wish, Writing, next_step
 from tests.archive.clusters import Breach, search
 
 STAND_BY, CALL = Wish.STAND_BY, Wish.CALL
@@ -78,4 +78,4 @@ def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: d
 
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
     seen: Any = SimpleNamespace(holds_here=False)
-    assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, host=Host("green", ())), seen) == End()
+    assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, host=HostRun("green", ())), seen) == End()

@@ -20,7 +20,6 @@ INSIDE = {
     "OtherFormat": "The search for data on the disks, which reports it as a refusal to start.",
     "OtherVersion": "A client, which reports it as a ConfigurationError.",
     "Overtaken": "init, which looks at the archive again. To users it is a ConfigurationError.",
-    "OwnedElsewhere": "init. To users it is a ConfigurationError.",
     "WrongMember": "A connection.",
 }
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from concoord_ray.paxos.election import LeaderElection, Standing
+from concoord_ray.paxos.election import Candidacy, LeaderElection
 from concoord_ray.paxos.messages import BOTTOM
 from tests.paxos.pieces import CONFIG, ballot, replica
 
@@ -62,4 +62,4 @@ def test_a_follower_follows_the_leader_with_the_highest_ballot() -> None:
     one.follow(replica(1), ballot(5, 1), 0.0)
     one.follow(replica(2), ballot(4, 2), 0.0)
     assert one.leader_ballot == ballot(5, 1)
-    assert one.standing is Standing.FOLLOWER
+    assert one.standing is Candidacy.FOLLOWER

@@ -12,7 +12,7 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import PeerIdentity
-from concoord_ray.paxos.election import Standing
+from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
@@ -137,6 +137,6 @@ def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) ->
         assert not core.is_leader
         role._displace(role._service, role.participant.me)
         core.tick(core.election.deadline_s)
-        assert core.election.standing is Standing.CANDIDATE
+        assert core.election.standing is Candidacy.CANDIDATE
 
     asyncio.run(main())
