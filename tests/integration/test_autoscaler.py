@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -45,6 +46,9 @@ def autoscaling_cluster(directory: Path) -> Iterator[str]:
     with socket.create_server(("", 0)) as free:
         port = free.getsockname()[1]
     arguments, variables = autoscaling_head(directory, port, idle_s=6.0)
+    # A head that is killed leaves its address in Ray's directory, where a later ``ray.init()`` would find it.
+    own = tempfile.TemporaryDirectory(prefix="ray", ignore_cleanup_errors=True)  # Short, for the paths of sockets.
+    variables["RAY_TMPDIR"] = own.name
     head = Driver(
         "-m", "ray.scripts.scripts", "start", *arguments, "--include-dashboard=false", "--block", cwd=ROOT, **variables
     )
@@ -57,6 +61,7 @@ def autoscaling_cluster(directory: Path) -> Iterator[str]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         head.close()
+        own.cleanup()
 
 
 def test_the_worker_scales_down_after_a_job_has_used_a_counter_from_it(tmp_path: Path) -> None:

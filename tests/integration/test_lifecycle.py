@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 import threading
 import time
 
@@ -55,37 +56,33 @@ def test_init_at_once_from_several_processes_gives_one_ensemble(drivers: Drivers
         concoord.shutdown("raced")
 
 
-def test_shutdown_leaves_nothing_behind(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=1)
-    Tally.options(ensemble=ensemble.name).remote().increment()
-    plan = records.find_plan(ensemble.name)
+def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensemble(own_ensemble: MakeEnsemble) -> None:
+    old = own_ensemble("again", acceptors=1, replicas=1)
+    tally = Tally.options(name="t", ensemble="again").remote(5)
+    calls = (tally.increment, tally.increment.remote, tally.get)
+    tally.increment()
+    plan = records.find_plan("again")
     assert plan is not None
     assert actors.actor_names(plan)
-    ensemble.shutdown()
+
+    old.shutdown()
     assert actors.actor_names(plan) == []
-    assert records.find_plan(ensemble.name) is None
+    assert records.find_plan("again") is None
     assert not any(plan.has_group(str(group["name"])) for group in _live_groups())
-    concoord.shutdown(ensemble.name)  # A second shutdown does nothing.
-
-
-def test_after_shutdown_calls_fail_with_advice(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=1)
-    tally = Tally.options(name="t", ensemble=ensemble.name).remote()
-    tally.increment()
-    ensemble.shutdown()
-    for call in (tally.increment, tally.increment.remote, tally.get, ensemble.status):
+    concoord.shutdown("again")  # A second shutdown does nothing.
+    for call in (*calls, old.status):
         with pytest.raises(concoord.ConfigurationError, match=r"no ensemble called.*concoord\.init"):
             call()
 
-
-def test_old_handles_do_not_reach_a_new_ensemble_of_the_same_name(own_ensemble: MakeEnsemble) -> None:
-    old = own_ensemble("again", acceptors=1, replicas=1)
-    tally = Tally.options(name="t", ensemble="again").remote(5)
-    old.shutdown()
     new = own_ensemble("again", acceptors=1, replicas=1)
     assert new.id != old.id
+    members.destroy(plan)  # A shutdown that comes late.
+    found = records.find_plan("again")
+    assert found is not None
+    assert found.ensemble == new.id
+    assert records.is_running(found)
     assert concoord.list_objects(ensemble="again") == []
-    for call in (tally.increment, tally.increment.remote, tally.get):
+    for call in calls:
         with pytest.raises(concoord.NoSuchObject, match=r"shut down.*concoord\.get"):
             call()
     assert Tally.options(name="t", ensemble="again").remote(1).increment() == 2
@@ -124,22 +121,7 @@ def test_no_process_can_attach_to_an_ensemble_that_is_being_stopped(
         stopping.join()
 
 
-def test_a_late_shutdown_leaves_the_next_ensemble_alone(own_ensemble: MakeEnsemble) -> None:
-    old = own_ensemble("late", acceptors=1, replicas=1)
-    plan = records.find_plan(old.name)
-    assert plan is not None
-    concoord.shutdown(old.name)
-    new = own_ensemble("late", acceptors=1, replicas=1)
-    members.destroy(plan)
-    assert concoord.list_objects(ensemble=new.name) == []
-    found = records.find_plan(new.name)
-    assert found is not None
-    assert found.ensemble == new.id
-    assert records.is_running(found)
-
-
-def test_the_error_for_a_missing_ensemble_lists_the_others(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=1)
+def test_the_error_for_a_missing_ensemble_lists_the_others(ensemble: concoord.Ensemble) -> None:
     for look in (
         lambda: concoord.get("x", ensemble="misspelt"),
         lambda: concoord.list_objects(ensemble="misspelt"),
@@ -198,12 +180,11 @@ def test_without_ray_there_is_a_clear_error(drivers: Drivers) -> None:
     assert printed == ["True"] * 3
 
 
-def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=1)
+def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, ensemble: concoord.Ensemble) -> None:
     printed = drivers.run(
         """
         import pickle
-        counter = concoord.Counter.options(name="c", ensemble=name).remote()
+        counter = concoord.Counter.options(name="across inits", ensemble=name).remote()
         print(counter.increment(), ray.get(counter.increment.remote()))
         address = ray.get_runtime_context().gcs_address
         ray.shutdown()
@@ -217,24 +198,24 @@ def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, own_en
         """,
         name=ensemble.name,
     )
+    concoord.delete("across inits")
     assert printed == ["1 2", "True", "3 4", "5"]
 
 
 def test_the_first_remote_starts_ray_and_the_ensemble(drivers: Drivers) -> None:
     """The shortest program there is: no ray.init(), no concoord.init()."""
-    driver = drivers.start(
-        """
+    program = """
         import os
         os.environ.pop("RAY_ADDRESS", None)
+        os.environ["RAY_TMPDIR"] = unused  # Without the address of a cluster that `ray start` has started here.
         import concoord_ray as concoord
 
         counter = concoord.Counter.options(name="c", get_if_exists=True).remote(10)
         print(counter.increment())
         concoord.shutdown()
-        """,
-        connect=False,
-    )
-    assert driver.finish(INIT_TIMEOUT_S) == ["11"]
+        """
+    with tempfile.TemporaryDirectory(prefix="ray", ignore_cleanup_errors=True) as unused:
+        assert drivers.run(program, connect=False, timeout_s=INIT_TIMEOUT_S, unused=unused) == ["11"]
 
 
 def _live_groups() -> list[dict[str, object]]:
