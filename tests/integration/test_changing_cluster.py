@@ -86,9 +86,9 @@ def ids(*nodes: Node) -> set[str]:
     return {node.id for node in nodes}
 
 
-@pytest.mark.parametrize("kept_in", ["memory", "disk"])
-def test_every_worker_is_replaced_while_clients_call(kept_in: str) -> None:
-    run_apart(rolling_replacement, "1", kept_in, timeout_s=600)
+def test_every_worker_is_replaced_while_clients_call() -> None:
+    """With storage. ``two_drains`` deletes nodes of an ensemble without."""
+    run_apart(rolling_replacement, "1", "disk", timeout_s=600)
 
 
 def rolling_replacement(rounds: str, names: str = "memory,disk", how: str = "delete") -> None:

@@ -57,7 +57,7 @@ def faults(status: EnsembleStatus) -> list[str]:
 def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgraded(
     own_ensemble: MakeEnsemble, tmp_path: Path, is_stored: bool
 ) -> None:
-    settings: dict[str, Any] = {"storage": str(tmp_path)} if is_stored else {}
+    settings: dict[str, Any] = {"acceptors": 1, "storage": str(tmp_path) if is_stored else None}
     own_ensemble(NAME, **settings)
     deadly, good = bomb(NAME), concoord.Counter.options(name="good", ensemble=NAME).remote()
     assert [(deadly.count(), good.increment()) for _ in range(50)][-1] == (50, 50)
@@ -83,7 +83,7 @@ def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgrade
 
 def test_a_method_is_not_blamed_when_its_replica_is_killed_twice(own_ensemble: MakeEnsemble) -> None:
     """The leader is killed during the call, and so is its next process. The third one must execute the call."""
-    own_ensemble(NAME)
+    own_ensemble(NAME, acceptors=1)
     slow = bomb(NAME)
     assert slow.count() == 1
     before = await_all_alive(NAME)

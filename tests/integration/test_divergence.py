@@ -38,7 +38,7 @@ class Books:
 
 
 def test_the_status_tells_when_the_state_of_the_leader_is_replaced(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble()
+    ensemble = own_ensemble(acceptors=1)
     books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
     add = books.add.options(idempotency_key="first")
     rows = pd.DataFrame({"kind": pd.Categorical(["tea"]), "price": 2.0})

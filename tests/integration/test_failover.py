@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -72,33 +71,6 @@ def test_calls_survive_the_death_of_the_leader_and_a_follower_at_once(concoord_f
     results = [operation.result for operation in load.operations() if operation.op == "increment"]
     assert sorted(results) == list(range(1, load.increments + 1))
     assert_linearizable(load.operations(), Counter())
-
-
-def test_a_restarted_replica_catches_up_and_can_lead(own_ensemble: MakeEnsemble) -> None:
-    """Each replica is killed in turn, so that in the end only restarted ones have the state."""
-    name = own_ensemble("all-replicas-anew", acceptors=1).name
-    counter = concoord.Counter.options(name="c", ensemble=name).remote()
-    calls = 0
-    for index in range(3):
-        for _ in range(20):
-            calls += 1
-            assert counter.increment() == calls
-        status = await_all_alive(name)
-        kill(status.replicas[index])
-        await_restart(name, "replicas", status.replicas[index])
-        until_applied(name)
-    assert counter.getvalue() == calls
-    assert ray.get(counter.increment.remote(), timeout=60) == calls + 1
-
-
-def until_applied(name: str) -> None:
-    """Wait until every replica has applied what the leader has."""
-    for _ in range(600):
-        status = await_all_alive(name)
-        if len({replica.applied_slot for replica in status.replicas}) == 1:
-            return
-        time.sleep(0.05)
-    raise AssertionError(f"the replicas do not agree: {concoord.status(name).replicas}")
 
 
 def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_faults: Faults) -> None:

@@ -11,14 +11,14 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from tests.integration.conftest import MakeEnsemble
+from concoord_ray.testing import Faults
 from tests.integration.members import kill, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("cluster")]
 
 
-def test_keys_outlast_the_leader_a_crash_and_a_deletion(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults, tmp_path: Path) -> None:
     @concoord.replicated(determinism="ignore")
     class Cell:
         def __init__(self, value: int) -> None:
@@ -40,7 +40,8 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(own_ensemble: MakeEnsemb
             with locks[turn % 3]:
                 cells[turn % 3].set(cells[turn % 3].get() + 1)
 
-    ensemble = own_ensemble()
+    concoord_faults.wait_ready()
+    ensemble = concoord_faults.ensemble
     locks = concoord.Lock.options(name="locks", ensemble=ensemble.name).keyed()
     limits = concoord.RateLimiter.options(name="limits", ensemble=ensemble.name).keyed(rate=5, burst=10)
     cells = Cell.options(name="cells", ensemble=ensemble.name).keyed(0)  # type: ignore[attr-defined]

@@ -18,14 +18,14 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from tests.integration.conftest import MakeEnsemble
+from concoord_ray.testing import Faults
 from tests.integration.waiting import until
 from tests.sim import models
 from tests.sim.history import History
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Model
 
-pytestmark = [pytest.mark.ray]
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
 WORKERS = 6
 ROUNDS = 25
@@ -87,8 +87,9 @@ def _aio(method: Any, **keywords: Any) -> Any:
 _PATHS: tuple[Callable[..., Any], ...] = (_direct, _remote, _aio)
 
 
-def test_locks_and_semaphores_are_linearizable_when_the_leader_dies(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble()
+def test_locks_and_semaphores_are_linearizable_when_the_leader_dies(concoord_faults: Faults) -> None:
+    concoord_faults.wait_ready()
+    ensemble = concoord_faults.ensemble
     objects: dict[str, tuple[Any, Model]] = {
         "lock": (concoord.Lock, models.Mutex(tokens=True)),
         "rlock": (concoord.RLock, models.Mutex(tokens=True)),

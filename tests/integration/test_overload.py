@@ -249,7 +249,7 @@ def test_a_client_that_does_not_read_does_not_delay_others(depot: Handle[Any], d
 
 
 def test_calls_succeed_or_are_refused_while_a_replica_is_paused(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble(replicas=3, max_log_bytes=2 * MIB, quorum_timeout_s=8.0).name
+    name = own_ensemble(acceptors=1, replicas=3, max_log_bytes=2 * MIB, quorum_timeout_s=8.0).name
     depot: Handle[Any] = Depot.options(ensemble=name).remote()
     before = members(name)
     stopped = a_follower(await_all_alive(name))
@@ -272,7 +272,7 @@ PARKED = 5_000
 
 @pytest.mark.timeout(300)
 def test_thousands_of_parked_acquires_do_not_block_other_calls_and_are_all_granted(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("many-parked").name
+    name = own_ensemble("many-parked", acceptors=1, replicas=2).name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
     counter = concoord.Counter.options(ensemble=name).remote()
     began_s = time.monotonic()

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
 
 def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsemble) -> None:
     """Each restarts without its data, as a new acceptor: after three view changes none of the first view is left."""
-    name = own_ensemble("all-acceptors-anew").name
+    name = own_ensemble("all-acceptors-anew", replicas=1).name
     load = Load(concoord.Counter.options(ensemble=name).remote(), "counter")
     for index in range(3):
         old = await_full_strength(name).acceptors[index]
@@ -36,7 +36,7 @@ def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsem
 
 def test_a_paused_acceptor_is_not_replaced(own_ensemble: MakeEnsemble) -> None:
     """An acceptor is replaced only by a new one at its index, and Ray does not restart a paused process."""
-    name = own_ensemble("paused").name
+    name = own_ensemble("paused", replicas=1).name
     counter = concoord.Counter.options(ensemble=name).remote()
     paused = a_voter(await_full_strength(name))
     assert paused.pid is not None
@@ -51,7 +51,7 @@ def test_a_paused_acceptor_is_not_replaced(own_ensemble: MakeEnsemble) -> None:
 
 
 def test_a_replica_that_missed_truncated_slots_gets_a_snapshot(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("truncated", truncate_slots=20).name
+    name = own_ensemble("truncated", acceptors=1, truncate_slots=20).name
     counter = concoord.Counter.options(name="c", ensemble=name).remote()
     lock = concoord.Lock.options(name="l", ensemble=name).remote()
     token = lock.acquire()

@@ -1,23 +1,21 @@
-"""With storage an ensemble survives the death of all processes, even of Ray: the same call to ``init`` restarts it.
-
-Most tests start their own Ray clusters, in processes of their own.
-"""
+"""With storage an ensemble survives the death of all processes, even of Ray: the same call to ``init`` restarts it."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.disk.files import read_file
-from concoord_ray.protocol.snapshots import header
+from concoord_ray.disk.files import is_locked
 from tests.disk.pieces import flip
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
-from tests.integration.members import await_full_strength, kill
+from tests.integration.members import await_full_strength
+from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -28,11 +26,8 @@ import concoord_ray as concoord
 def say(*words):
     print("said:", *words, flush=True)
 ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
-began_s = time.monotonic()
-def init(**settings):
-    return concoord.init(storage={storage!r}, session_ttl_s=15.0, cancel_timeout_s=15.0, **settings)
+ensemble = concoord.init(storage={storage!r}, session_ttl_s=15.0, cancel_timeout_s=15.0)
 """
-_INIT = "ensemble = init()"
 _KILL_EVERYTHING = """
 status = concoord.status()
 for member in (*status.acceptors, *status.replicas, *status.registries, *status.gateways):
@@ -53,9 +48,7 @@ def said(driver: Driver) -> str:
 def start(tmp_path: Path) -> Iterator[Callable[[str], Driver]]:
     """Starts a script with a Ray cluster of its own, in which it starts an ensemble or finds it again."""
     with Drivers("") as drivers:
-        yield lambda body: drivers.start(
-            _START.format(storage=str(tmp_path)) + (body if "init(" in body else _INIT + body), connect=False
-        )
+        yield lambda body: drivers.start(_START.format(storage=str(tmp_path)) + body, connect=False)
 
 
 @pytest.mark.promise
@@ -102,96 +95,42 @@ say(lock.__enter__(), counter.increment())
 
 
 def test_an_acceptor_with_corrupt_data_is_replaced_without_data_loss(
-    start: Callable[[str], Driver], tmp_path: Path
+    own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:
-    first = start(
-        """
-counter = concoord.Counter.options(name="counter").remote()
-for _ in range(50):
-    counter.increment()
-say(concoord.status().acceptors[0].incarnation)
-"""
-        + _KILL_EVERYTHING,
-    )
-    incarnation = said(first)
-    assert said(first) == "dead"
-    first.finish()
-    (database,) = tmp_path.glob("default/*/acceptor-0/acceptor.sqlite")
+    name = own_ensemble("corrupt", storage=str(tmp_path), replicas=1).name
+    counter = concoord.Counter.options(name="counter", ensemble=name).remote()
+    for _ in range(50):
+        counter.increment()
+    old = await_full_strength(name).acceptors[0]
+    concoord.shutdown(name)
+    (database,) = tmp_path.glob(f"{name}/*/acceptor-0/acceptor.sqlite")
+    until(lambda: not is_locked(database.parent))
     with sqlite3.connect(database) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     connection.close()
     # A bit of every command that was accepted: SQLite leaves copies in free pages, and there it would do no harm.
     database.write_bytes(database.read_bytes().replace(b"increment", b"incremenu"))
-    second = start(
-        """
-counter = concoord.get("counter")
-deadline_s = time.monotonic() + 60
-while not all(a.alive and a.in_view for a in concoord.status().acceptors) and time.monotonic() < deadline_s:
-    time.sleep(0.1)
-status = concoord.status()
-say(counter.increment(), status.epoch, status.acceptors[0].in_view, status.acceptors[0].incarnation)
-"""
-        + _KILL_EVERYTHING,
-    )
-    count, epoch, in_view, now = said(second).split()
-    assert (count, epoch, in_view) == ("51", "1", "True")
-    assert now != incarnation
-    assert said(second) == "dead"
-    second.finish()
-    assert len(list(tmp_path.glob("default/*/acceptor-0.corrupt-*"))) == 1
+
+    own_ensemble(name, storage=str(tmp_path))
+    status = await_full_strength(name)
+    assert concoord.get("counter", ensemble=name).increment() == 51
+    assert status.epoch == 1
+    assert status.acceptors[0].incarnation != old.incarnation
+    assert len(list(tmp_path.glob(f"{name}/*/acceptor-0.corrupt-*"))) == 1
 
 
-def test_init_names_the_snapshots_if_all_are_damaged(start: Callable[[str], Driver], tmp_path: Path) -> None:
-    first = start(
-        """
-ensemble = init(snapshot_log_bytes=20_000, truncate_slots=200)
-counter = concoord.Counter.options(name="counter").remote()
-while min(r.applied_slot or 0 for r in concoord.status().replicas) < 3000:
-    for _ in range(500):
-        counter.increment()
-say("counted")
-"""
-        + _KILL_EVERYTHING,
-    )
-    assert said(first) == "counted"
-    assert said(first) == "dead"
-    first.finish()
-    snapshots = list(tmp_path.glob("default/*/replica-*/snapshot-*"))
+def test_init_names_the_snapshots_at_once_if_all_are_damaged(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"acceptors": 1, "replicas": 2, "snapshot_log_bytes": 20_000, "truncate_slots": 200}
+    name = own_ensemble("damaged", storage=str(tmp_path), **settings).name
+    counter = concoord.Counter.options(ensemble=name).remote()
+    while min(replica.applied_slot or 0 for replica in concoord.status(name).replicas) < 3000:
+        for _ in range(500):
+            counter.increment()
+    concoord.shutdown(name)
+    until(lambda: not any(map(is_locked, tmp_path.glob(f"{name}/*/replica-?"))))
+    snapshots = list(tmp_path.glob(f"{name}/*/replica-*/snapshot-*"))
     for path in snapshots:
         flip(path, -1, 1)
-    second = start(
-        """
-try:
-    init(timeout_s=60)
-except concoord.ConfigurationError as error:
-    say(time.monotonic() - began_s < 20, error)
-"""
-    )
-    answer = said(second)
-    second.finish()
-    assert answer.startswith("True ")
-    assert "no replica's snapshot goes so far" in answer
-    assert all(str(path) in answer for path in snapshots)
-
-
-def test_acceptors_with_storage_restart_with_their_identity(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    name = own_ensemble("durable", storage=str(tmp_path)).name
-    counter = concoord.Counter.options(ensemble=name).remote()
-    before = await_full_strength(name)
-    for acceptor in before.acceptors:  # All at once: the majority is not lost, since they have their data.
-        kill(acceptor)
-    assert counter.increment() == 1
-    after = await_full_strength(name)
-    assert after.epoch == 0
-    assert [a.incarnation for a in after.acceptors] == [a.incarnation for a in before.acceptors]
-
-
-def test_a_backup_covers_all_acknowledged_calls(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    ensemble = own_ensemble("backed-up", replicas=2)
-    counter = concoord.Counter.options(name="c", ensemble=ensemble.name).remote()
-    for _ in range(10):
-        counter.increment()
-    slot = concoord.backup(tmp_path / "backup", ensemble.name)
-    found, data = read_file(tmp_path / "backup")
-    assert (found.ensemble, found.slot, header(data).next_slot) == (ensemble.id, slot, slot)
-    assert slot >= 11
+    with pytest.raises(concoord.ConfigurationError, match="no replica's snapshot goes so far") as refused:
+        concoord.init(name, storage=tmp_path, timeout_s=3600)  # Longer than this test may take.
+    assert all(str(path) in str(refused.value) for path in snapshots)

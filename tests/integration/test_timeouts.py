@@ -184,7 +184,7 @@ def test_a_process_that_reaches_no_registry_fails_with_quorum_lost(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:
     """The ensemble itself works, so the error must not advise a recovery."""
-    name = own_ensemble("unheard", quorum_timeout_s=3.0).name
+    name = own_ensemble("unheard", acceptors=1, replicas=1, quorum_timeout_s=3.0).name
     Tally.options(name="hits", ensemble=name).remote().increment()
     with paused(await_all_alive(name).registries):
         looking = drivers.start(LOOKS, name=name)
