@@ -6,6 +6,7 @@ import os
 import signal
 import site
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -33,6 +34,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 #: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
 QUICK_SEEDS = 2
 
+#: The fixtures that stay until the last test on Ray has ended, and how late a file that uses them runs. An idle
+#: ensemble takes a good part of a core, so none starts before it has to.
+SHARED = {"cluster": 1, "ensemble": 2, "concoord_ensemble": 3}
+
 
 def pytest_report_header() -> str:
     return f"seed: {SEED} (to repeat this run, set CONCOORD_TEST_SEED={SEED})"
@@ -57,14 +62,24 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Let one process run all tests that need Ray, since they share a cluster, and start slow tests first."""
+    on_ray = [item for item in items if item.get_closest_marker("ray") is not None]
+    shares: defaultdict[Path, int] = defaultdict(int)
+    for item in on_ray:
+        used = [SHARED.get(name, 0) for name in getattr(item, "fixturenames", ())]
+        shares[item.path] = max([shares[item.path], *used])
+    for item in on_ray:
+        item.add_marker(pytest.mark.xdist_group("ray"))
+        if not shares[item.path]:
+            item.add_marker(pytest.mark.own_cluster)
     for item in items:
-        if item.get_closest_marker("ray") is not None:
-            item.add_marker(pytest.mark.xdist_group("ray"))
         parametrized = getattr(item, "callspec", None)
         if parametrized is not None and parametrized.params.get("seed", 0) >= QUICK_SEEDS:
             item.add_marker(pytest.mark.slow)
+    items.sort(key=lambda item: shares[item.path] if item.get_closest_marker("ray") else -1)
     if hasattr(config, "workerinput"):  # One of several processes: short tests at the end let them finish together.
-        items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+        items.sort(
+            key=lambda item: 0 if item.get_closest_marker("ray") else 1 if item.get_closest_marker("slow") else 2
+        )
 
 
 @pytest.fixture

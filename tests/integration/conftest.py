@@ -22,7 +22,7 @@ INIT_TIMEOUT_S = 90.0
 MakeEnsemble = Callable[..., concoord.Ensemble]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster() -> Iterator[str]:
     """The address of a Ray cluster that this process is a driver of."""
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
@@ -32,7 +32,7 @@ def cluster() -> Iterator[str]:
         ray.shutdown()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def ensemble(cluster: str) -> Iterator[concoord.Ensemble]:
     """The ensemble called "default", which lives as long as the tests do."""
     yield concoord.init(timeout_s=INIT_TIMEOUT_S)

@@ -15,6 +15,7 @@ from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import COMPARISONS, GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
 from tests.sim.storage_mutants import STORAGE
+from tests.support.seeds import PATIENCE_S
 
 JOBS = 2
 MUTANTS = (
@@ -55,7 +56,7 @@ def outcomes() -> Iterator[list[Outcome | None]]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize("index", range(len(MUTANTS)), ids=[mutant.name for mutant in MUTANTS])
 def test_a_mutant_is_caught(index: int, outcomes: list[Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]

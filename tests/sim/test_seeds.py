@@ -11,7 +11,7 @@ import pytest
 
 from tests.sim.run import report, run, run_many, summarize
 from tests.sim.scenario import Kind, draw
-from tests.support.seeds import SEED, simulator_seeds
+from tests.support.seeds import PATIENCE_S, SEED, simulator_seeds
 
 SEEDS = int(os.environ.get("CONCOORD_SIM_SEEDS", "500"))
 #: Number of seeds that run whole roles: each takes as long as ten of consensus alone.
@@ -21,7 +21,7 @@ JOBS = 2
 
 @pytest.mark.promise
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
     ("kind", "seeds"),
     [
@@ -51,7 +51,7 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
 
 @pytest.mark.promise
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(PATIENCE_S)
 def test_consensus_keeps_all_invariants() -> None:
     seeds = 20 * SEEDS  # They take a fraction of the time of the others.
     summary = summarize(run_many(simulator_seeds(seeds), Kind.PROTOCOL, JOBS), Kind.PROTOCOL)
@@ -64,7 +64,7 @@ def test_consensus_keeps_all_invariants() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() -> None:
     seeds = SEEDS // 2
     summary = summarize(run_many(simulator_seeds(seeds), Kind.THIN, JOBS), Kind.THIN)

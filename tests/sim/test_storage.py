@@ -43,7 +43,7 @@ from tests.sim.storage_faults import (
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS
-from tests.support.seeds import SEED, simulator_seeds
+from tests.support.seeds import PATIENCE_S, SEED, simulator_seeds
 
 #: Least number of events in every CI run, per hundred seeds.
 SEEN = {
@@ -63,7 +63,7 @@ SEEN = {
 
 @pytest.mark.promise
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_real_files_keeps_all_invariants() -> None:
     summary = summarize(run_many(simulator_seeds(SEEDS), Kind.STORAGE, JOBS), Kind.STORAGE)
     print(f"\n{summary}")
