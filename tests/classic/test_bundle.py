@@ -51,6 +51,7 @@ def client(project: Path) -> Path:
         return write_bundle("client", project / "dist", ["kiosk.bank.Account", "semaphore.Semaphore"])
 
 
+@pytest.mark.slow
 def test_bundled_proxies_run_in_a_bare_python(client: Path, project: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(client) as archive:
         archive.extractall(tmp_path / "unpacked")

@@ -307,6 +307,7 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
         each.close()
 
 
+@pytest.mark.slow
 def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,6 +337,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     server.close()
 
 
+@pytest.mark.slow
 def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
     terminal = Terminal(ensemble)
     command = ["nameserver", "-n", "locks.example", "-o", "counter.Counter", "-b", terminal.where, "-t", "1", "-p", "0"]

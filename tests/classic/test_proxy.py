@@ -266,6 +266,7 @@ def test_a_proxy_waits_for_its_ensemble_to_start() -> None:
             assert coming.result(PATIENCE_S)._concoord_call("increment", (), {}) == 1
 
 
+@pytest.mark.slow
 def test_a_proxy_follows_moved_members_without_its_endpoint() -> None:
     with serving(objects.Counter, replicas=2) as served:
         counter, ensemble = Proxy(served.where), served.ensemble
@@ -383,6 +384,7 @@ print(proxy._concoord_call("itself", (), {}).name, "ray" in sys.modules)"""
 
 
 @pytest.mark.parametrize("session_ttl_s", [1.0, 60.0])
+@pytest.mark.slow
 def test_a_killed_clients_permit_is_released(session_ttl_s: float) -> None:
     """It is released when the session expires, or at once if a gateway on the same machine sees the process die."""
     with serving(objects.Semaphore, 1, session_ttl_s=session_ttl_s) as served:

@@ -115,6 +115,7 @@ def test_repr_traceback_and_pickle_do_not_reveal_the_token_or_secret() -> None:
 @pytest.mark.parametrize(
     ("name", "flags"), [("acceptor", "-d --token"), ("acceptor", "-dt"), ("nameserver -n domain -t 1", "-d --token")]
 )
+@pytest.mark.slow
 def test_the_list_of_processes_does_not_show_the_token(name: str, flags: str) -> None:
     """Ray's list of drivers shows the same command line."""
     asked = threading.Event()

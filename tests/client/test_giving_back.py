@@ -95,7 +95,7 @@ def find_leaks(
 
 
 @pytest.mark.parametrize(
-    "cls", [Lock, Semaphore, *(pytest.param(cls, marks=pytest.mark.slow) for cls in (RLock, Condition))]
+    "cls", [Lock, *(pytest.param(cls, marks=pytest.mark.slow) for cls in (Semaphore, RLock, Condition))]
 )
 def test_an_interrupted_with_block_releases_its_lock(ensemble: LocalEnsemble, cls: type) -> None:
     thing = ensemble.make(cls)

@@ -165,6 +165,7 @@ print(json.dumps([version_of(cls).id.hex() for cls in reversed(classes)][::-1]))
 """
 
 
+@pytest.mark.slow
 def test_class_ids_are_equal_in_all_processes(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text(MODEL)
 

@@ -53,7 +53,7 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_keeps_all_invariants() -> None:
-    seeds = 20 * SEEDS  # They take a fraction of the time of the others.
+    seeds = (20 if SEED else 8) * SEEDS  # They are quick, but fewer do where they are the same every time.
     summary = summarize(run_many(simulator_seeds(seeds), Kind.PROTOCOL, JOBS), Kind.PROTOCOL)
     print(f"\n{summary}")
     assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
@@ -76,6 +76,7 @@ def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() ->
 
 
 @pytest.mark.parametrize(("kind", "seeds"), [(Kind.FULL, 2), (Kind.THREADING, 2), (Kind.PROTOCOL, 4)])
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_every_process(kind: Kind, seeds: int) -> None:
     """Also where Python hashes strings differently, as it does in each process."""
     here = [run(seed, kind).trace_hash for seed in range(seeds)]

@@ -75,6 +75,7 @@ def test_consensus_on_real_files_keeps_all_invariants() -> None:
     assert not rare, "this hardly happens: the storm proves nothing about it"
 
 
+@pytest.mark.slow
 def test_a_storage_seed_gives_the_same_trace_in_every_process() -> None:
     """Also what SQLite draws by chance, and where the files are, leaves no trace."""
     seeds = range(4)
