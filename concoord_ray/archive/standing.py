@@ -143,6 +143,20 @@ class Place(msgspec.Struct, frozen=True):
     #: The cluster to which it releases the archive.
     successor: Successor | None = None
 
+    @property
+    def is_outside(self) -> bool:
+        """Whether the cluster is a client or a guest."""
+        return self.standing in (Standing.CLIENT, Standing.GUEST)
+
+    def is_leaving(self, waits_for: str) -> bool:
+        """Return whether a shutdown is under way, and does not only wait for the cluster's holders."""
+        return self.wish is Wish.LEAVE and waits_for != Reason.HOLDERS
+
+    def as_owner(self) -> Place:
+        """Return the place of this claiming run once it has begun to serve."""
+        wish = Wish.STAND_BY if self.wish in (Wish.OWN, Wish.RECOVER) else self.wish
+        return Place(self.cluster, wish, Standing.OWNER, self.run)
+
 
 class Seen(Protocol):
     """What a cluster can find out. Most of it takes a request, so ``next_step`` reads only what it needs."""
@@ -277,12 +291,6 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
         return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
     host = HostRun.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.host
     return Place(place.cluster, place.wish, step.standing, run, host)
-
-
-def as_owner(place: Place) -> Place:
-    """Return the place of a claiming run that has begun to serve."""
-    wish = Wish.STAND_BY if place.wish in (Wish.OWN, Wish.RECOVER) else place.wish
-    return Place(place.cluster, wish, Standing.OWNER, place.run)
 
 
 def _may_own(place: Place, seen: Seen) -> bool:

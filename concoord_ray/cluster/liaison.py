@@ -176,7 +176,7 @@ def _generation(step: Begin, *known: int) -> int:
 
 
 def _placed(run: Run, place: Place, step: Begin, last: ChainLink | None) -> Run:
-    return replace(run, place=standing.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+    return run.at(standing.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(
@@ -293,7 +293,7 @@ class Liaison:
                 logger.log(level, "the liaison of %r tries again: %s", self._plan.name, error)
                 told = str(error)
                 with contextlib.suppress(Exception):  # It is in the log.
-                    _note(run, None, told)
+                    _note(run, "", told)
             self.woken.wait(pause_s)
             self.woken.clear()
 
@@ -428,7 +428,7 @@ class Liaison:
             ownership.tell_of_start(plan, previous, self._restored)
 
 
-def _note(run: Run | None, reason: Reason | None, hindrance: str) -> None:
+def _note(run: Run | None, reason: str, hindrance: str) -> None:
     """Record what the liaison waits for, unless the run has left its place."""
     if run is not None and (run.waits_for, run.hindrance) != (reason, hindrance):
         records.succeed(run, replace(run, waits_for=reason, hindrance=hindrance))

@@ -493,8 +493,8 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
     held, tell_at_s = "", 0.0
     while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
         now_s = time.monotonic()
-        held = run.hindrance if run.waits_for is Reason.HOLDERS else held
-        if run.waits_for is Reason.HOLDERS and now_s >= tell_at_s:
+        held = run.hindrance if run.waits_for == Reason.HOLDERS else held
+        if run.waits_for == Reason.HOLDERS and now_s >= tell_at_s:
             logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, held)
             tell_at_s = now_s + _TELL_OF_HOLDERS_S
         if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if held else 0.0):
@@ -627,7 +627,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     run = records.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
-    elif run is not None and run.hindrance and run.waits_for is not Reason.WRITER:  # That has its own note.
+    elif run is not None and run.hindrance and run.waits_for != Reason.WRITER:  # That has its own note.
         own = dataclasses.replace(own, notes=(*own.notes, run.hindrance))
     return dataclasses.replace(own, notes=(*own.notes, *starved, *notes_on_ray()))
 

@@ -29,12 +29,11 @@ import enum
 import hashlib
 import secrets
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from concoord_ray.archive.standing import Place, Reason, Standing, Wish, as_owner
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
@@ -42,6 +41,9 @@ from concoord_ray.paxos.messages import Role, View
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.directory import Boot
+
+if TYPE_CHECKING:
+    from concoord_ray.archive.standing import Place, Standing
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
@@ -189,11 +191,24 @@ class Run(msgspec.Struct, frozen=True):
     #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
     #: can only release its archive.
     has_ended: bool = False
-    #: The cluster's standing towards the archive; None without one. A run is ``STARTING`` until it owns the archive.
-    place: Place | None = None
-    #: What the liaison waits for in this ``place``, if it waits; and that, or its last error, in words.
-    waits_for: Reason | None = None
+    #: ``place``, as bytes: its classes would slow the first call of every process, also without an archive.
+    encoded_place: bytes = b""
+    #: The ``Reason`` for which the liaison waits in this place, if it waits; and that, or its last error, in words.
+    waits_for: str = ""
     hindrance: str = ""
+
+    @property
+    def place(self) -> Place | None:
+        """The cluster's place towards the archive; None without one. A run is ``STARTING`` until it is the owner."""
+        if not self.encoded_place:
+            return None
+        from concoord_ray.archive.standing import Place  # noqa: PLC0415
+
+        return msgspec.msgpack.decode(self.encoded_place, type=Place)
+
+    def at(self, place: Place) -> Run:
+        """Return this run in another place."""
+        return replace(self, encoded_place=msgspec.msgpack.encode(place), waits_for="", hindrance="")
 
     @property
     def standing(self) -> Standing | None:
@@ -203,12 +218,12 @@ class Run(msgspec.Struct, frozen=True):
     @property
     def is_guest(self) -> bool:
         """Whether the members of another cluster serve this run's clients. A mere client counts too."""
-        return self.standing in (Standing.CLIENT, Standing.GUEST)
+        return (place := self.place) is not None and place.is_outside
 
     @property
     def is_leaving(self) -> bool:
         """Whether a shutdown is under way, and does not only wait for the cluster's holders."""
-        return self.place is not None and self.place.wish is Wish.LEAVE and self.waits_for is not Reason.HOLDERS
+        return (place := self.place) is not None and place.is_leaving(self.waits_for)
 
 
 class NameRecord(NamedTuple):
@@ -313,8 +328,8 @@ def mark_running(plan: Plan) -> bool:
     def running(run: Run) -> Run:
         if run.phase is not Phase.STARTING:
             return run
-        place = run.place and as_owner(run.place)
-        return replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING, place=place)
+        run = replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING)
+        return run if run.place is None else run.at(run.place.as_owner())
 
     run = _update(plan, running)
     return run is not None and run.phase is Phase.RUNNING
@@ -373,7 +388,7 @@ def succeed(old: Run, new: Run) -> bool:
             return run
         if new.plan.run_id != run.plan.run_id:
             return replace(new, events=run.events)
-        return replace(run, place=new.place, waits_for=new.waits_for, hindrance=new.hindrance)
+        return replace(run, encoded_place=new.encoded_place, waits_for=new.waits_for, hindrance=new.hindrance)
 
     _update(old.plan, succeeded)
     run = find_run(new.plan)
@@ -382,7 +397,7 @@ def succeed(old: Run, new: Run) -> bool:
 
 def change_place(run: Run, place: Place) -> bool:
     """Move a run to another place, on the terms of ``succeed``."""
-    return succeed(run, replace(run, place=place, waits_for=None, hindrance=""))
+    return succeed(run, run.at(place))
 
 
 def erase(plan: Plan, following: Run | None = None) -> None:

@@ -88,7 +88,7 @@ def _await_settled(plan: Plan, until_s: float, *, must_own: bool, is_ours: bool)
         elif run.standing is Standing.OWNER:
             if _serves(run.plan, until_s, must_write=is_ours):
                 return run.plan
-        elif run.waits_for is Reason.SETTLED and not must_own:
+        elif run.waits_for == Reason.SETTLED and not must_own:
             return run.plan
         if time.monotonic() > until_s:
             raise _unsettled(run, must_own=must_own)
@@ -153,7 +153,7 @@ def stop(plan: Plan, until_s: float) -> None:
     if run is None:
         detach(plan.name)
         members.sweep(plan.name)
-    elif run.waits_for is Reason.HOLDERS:
+    elif run.waits_for == Reason.HOLDERS:
         logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.hindrance)
 
 

@@ -204,7 +204,7 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
             is_claimed = seen is not None and seen.owner == place.run
             if claimed := world if is_claimed else claim(world, index, step.after_link):
                 yield claimed
-                yield claimed.having(index, place=standing.as_owner(place), is_ahead=True)
+                yield claimed.having(index, place=place.as_owner(), is_ahead=True)
 
 
 def look(world: World, index: int) -> Step | None:

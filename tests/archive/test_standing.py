@@ -48,11 +48,12 @@ def test_no_order_of_steps_breaks_a_rule(wishes: tuple[Wish, ...], faults: int) 
 def test_the_search_finds_a_planted_fault(
     monkeypatch: pytest.MonkeyPatch, function: str, right: str, wrong: str, rule: str
 ) -> None:
-    source = textwrap.dedent(inspect.getsource(getattr(standing, function)))
+    home = Place if hasattr(Place, function) else standing
+    source = textwrap.dedent(inspect.getsource(getattr(home, function)))
     assert right in source
     planted: dict[str, Any] = {}
     exec(source.replace(right, wrong), vars(standing), planted)
-    monkeypatch.setattr(standing, function, planted[function])
+    monkeypatch.setattr(home, function, planted[function])
     with pytest.raises(Breach, match=f"^{rule}"):
         search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)
 

@@ -51,7 +51,7 @@ def written_by(config: Config, owner: RunInfo) -> Chain:
 def guest_with(config: Config, wish: Wish = Wish.STAND_BY) -> Plan:
     plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1)
     place = Place(plan.first_run_id, wish, Standing.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
-    assert records.propose(Run(plan, place=place), records.find_record(plan.name))
+    assert records.propose(Run(plan).at(place), records.find_record(plan.name))
     return plan
 
 
