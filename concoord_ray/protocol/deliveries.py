@@ -57,7 +57,8 @@ class DeadLetter(Generic[T_co]):
     priority: int = 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"priority": 0} | state)  # Version 1 has no priority.
+        vars(self).update(state)  # In this order, a replica that has loaded a snapshot pickles the same bytes.
+        vars(self).setdefault("priority", 0)  # Version 1 has none.
 
 
 @stored("QueueStats")

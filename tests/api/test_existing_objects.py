@@ -20,7 +20,7 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ensemble in this process."""
     caller = Log().open()
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)))
-    attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="here"))
+    attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here"))
     monkeypatch.setattr(decorator, "attach_or_init", lambda _: attachment)
     monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
 

@@ -76,6 +76,7 @@ class Objects:
         self.chain: list[ChainLink] = []
         #: The highest link that somebody else than a writer has deleted.
         self.lost_link = 0
+        self.keeps_links = False
         self._watch = watch
 
     def write(self, key: str, data: bytes) -> None:
@@ -98,7 +99,7 @@ class Objects:
     def lose_links(self) -> None:
         """Delete the links that a restore needs, except the last, as a careless operator might."""
         last = self.chain[-1]
-        for number in range(last.first_link, last.number):
+        for number in () if self.keeps_links else range(last.first_link, last.number):
             self.content.pop(key_of(number), None)
             self.lost_link = number
             self._watch.counts["lost links"] += 1

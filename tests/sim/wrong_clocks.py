@@ -40,6 +40,7 @@ class WrongClocksStack(ArchivedStack):
     def __init__(self, scenario: Scenario, *, full_trace: bool = False) -> None:
         super().__init__(scenario, full_trace=full_trace)
         self._end_at_s, self._has_rival = None, False
+        self.objects.keeps_links = True  # Every moment is to be restored.
         #: The right time at which each wall time was read from a clock.
         self._right_ns: dict[int, int] = {}
         #: Moments of the storm: the right time, and the slot below which the leader had executed all.
