@@ -364,7 +364,7 @@ def _decoded(result: Result, token: object) -> Any:
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))
 
 
-class Patience:
+class PausingTimeout:
     """A timeout for a thread that polls. It starts again as long as a hand-over to another cluster makes progress."""
 
     def __init__(self, timeout_s: float, is_handing_over: Callable[[], bool]) -> None:
@@ -430,7 +430,7 @@ class Window:
         """
         if not self.is_full or call.flags & GIVES_BACK:
             return
-        patience, sleeper = Patience(self._config.quorum_timeout_s, self._is_handing_over), Sleeper()
+        patience, sleeper = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over), Sleeper()
         while self.is_full:
             is_late = patience.is_over() or time.monotonic() > (call.deadline_s or math.inf)
             if self._is_for_parking or asyncio._get_running_loop() is not None or is_late:

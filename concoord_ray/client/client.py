@@ -26,7 +26,16 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, Patience, PendingCall, Sleeper, Window, is_resident
+from concoord_ray.client.calls import (
+    GIVES_BACK,
+    KEEP_CPU_S,
+    PARKS,
+    PausingTimeout,
+    PendingCall,
+    Sleeper,
+    Window,
+    is_resident,
+)
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
 from concoord_ray.client.tracker import NO_RESULT, CallTracker
@@ -318,7 +327,7 @@ class Client:
         Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting a hand-over. Raises
         ConfigurationError if the ensemble has another version of the protocol or of Python.
         """
-        tracker, sleeper, patience = self.tracker, Sleeper(), Patience(timeout_s, self.tracker.is_handing_over)
+        tracker, sleeper, patience = self.tracker, Sleeper(), PausingTimeout(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
             if isinstance(tracker.refusal, ConfigurationError):

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from concoord_ray.client.calls import GIVES_BACK, Patience, PendingCall
+from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.cluster.attachment import Attachment, attachments
 from concoord_ray.errors import QuorumLost
@@ -158,7 +158,7 @@ def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...]) -> 
 
 
 def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
-    patience = Patience(timeout_s, client.tracker.is_handing_over)
+    patience = PausingTimeout(timeout_s, client.tracker.is_handing_over)
     while not (call.wait(timeout_s / 10) or patience.is_over()):
         pass
     return isinstance(call.ending, Reply)

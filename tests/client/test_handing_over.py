@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from concoord_ray.client import calls, leader_client
-from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, Patience, PendingCall
+from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PausingTimeout, PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.links import Links, Target
@@ -60,7 +60,7 @@ def test_no_call_ends_while_there_is_progress_and_the_next_leader_has_time_to_an
     started = in_flight(caller)
     caller.waits(5.0, has_progress=True)
     started += [caller.tries(), caller.starts()]
-    patience = Patience(15.0, caller.tracker.is_handing_over)
+    patience = PausingTimeout(15.0, caller.tracker.is_handing_over)
     caller.waits(70.0, has_progress=True)
     assert not patience.is_over()
     caller.receive(Leading())

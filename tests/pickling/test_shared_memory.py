@@ -263,7 +263,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
     "odict_values": lambda: OrderedDict(mapping()).values(),
     "odict_items": lambda: OrderedDict(mapping()).items(),
     "odict_iterator": lambda: iter(OrderedDict(mapping())),
-    "dict_keyiterator": lambda: zip(mapping(), "abc", strict=False),
+    "dict_keyiterator": lambda: iter(mapping()),
     "dict_valueiterator": lambda: iter(mapping().values()),
     "dict_itemiterator": lambda: enumerate(mapping().items()),
     "dict_reversekeyiterator": lambda: reversed(mapping()),
