@@ -142,7 +142,7 @@ class ChainLink(msgspec.Struct, frozen=True):
     stretches: tuple[Stretch, ...] = ()
     #: The id of the run that has written link 1. It tells this chain from one that was begun after its deletion.
     founder: str = ""
-    #: In a release: the cluster that is to claim next. Others leave the archive to it for ``archive_takeover_s``.
+    #: In a release: the cluster that is to claim next. Others leave the archive to it for a time.
     successor: Successor | None = None
 
     @property

@@ -174,6 +174,10 @@ class Seen(Protocol):
         """Whether any member that ``last`` names listens."""
 
     @property
+    def successor_is_busy(self) -> bool:
+        """Whether the successor that ``last`` names may still be loading a large state, since its members answer."""
+
+    @property
     def can_call_owner(self) -> bool:
         """Whether the owner of ``last`` has the same versions of the protocol and of Python as this cluster."""
 
@@ -191,7 +195,7 @@ class Seen(Protocol):
 
     @property
     def asked_by(self) -> Successor | None:
-        """The cluster that has asked this run to hand over."""
+        """The cluster that has asked this run to hand over, unless its members are gone."""
 
     @property
     def ready_guest(self) -> Successor | None:
@@ -314,7 +318,8 @@ def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
 
 def _is_reserved(place: Place, seen: Seen, release: ChainLink) -> bool:
     """Return whether a released archive is still to be left to another cluster."""
-    return release.successor is not None and release.successor.cluster != place.cluster and not seen.is_silent
+    is_for_other = release.successor is not None and release.successor.cluster != place.cluster
+    return is_for_other and (not seen.is_silent or seen.successor_is_busy)
 
 
 def _await_successor(place: Place, release: ChainLink) -> Follow | Wait:
@@ -372,6 +377,8 @@ def _while_claiming(place: Place, seen: Seen) -> Step:
 
 
 def _before_recovery(place: Place, seen: Seen) -> Step:
+    if seen.is_drained:
+        return Wait(Reason.VACANCY)
     last = seen.last
     if last is not None and last.kind is LinkKind.RELEASE:
         if _is_reserved(place, seen, last):

@@ -62,6 +62,8 @@ class ChainWriter:
         self.wanted_slot = 0
         #: Whether this leadership has written a link.
         self.has_written = False
+        #: Whether the run had stopped serving before this writer found that it was over.
+        self.has_stopped = False
         #: Whether the run is to end in order.
         self.is_asked_to_end = False
         #: When the last successful write began, of those that found no release and no other owner, and did not follow
@@ -106,10 +108,15 @@ class ChainWriter:
         """Whether this run's release is in the archive.
 
         If another run has taken over, the release is inferred: a run with the same ensemble id but another history can
-        only have started from a release.
+        only have started from a release. If this run was still serving, that was the release of a run on a copy of its
+        disks.
         """
         if (other := self.successor) is not None:
-            return other.owner.ensemble == self._run.ensemble and other.owner.history != self._run.history
+            return (
+                self.has_stopped
+                and other.owner.ensemble == self._run.ensemble
+                and other.owner.history != self._run.history
+            )
         return self.last is not None and self.last.kind is LinkKind.RELEASE
 
     @property

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 import secrets
 import threading
 import time
@@ -67,8 +68,8 @@ logger = logging.getLogger(__name__)
 _ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.2, 2.0
 #: How long a cluster waits for the owner's secret, and how often it repeats a request, which another may have replaced.
 _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
-#: How often a guest checks that its offer still has its members' addresses.
-_OFFER_INTERVAL_S = 5.0
+#: How often a guest writes its offer, whose addresses may change, and how long it waits for members that have run.
+_OFFER_INTERVAL_S, _RESTART_TIMEOUT_S = 15.0, 2.0
 #: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
 _START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 30.0, 3600.0
 #: Callers stop waiting for a hand-over once so many attempts to claim have failed.
@@ -265,6 +266,8 @@ class Liaison:
         self._plan = plan
         self._saved = saved
         self._progress = progress
+        #: How long a claim waits for its members. Only the actor limits that, since it then looks again.
+        self._start_timeout_s = math.inf
         self._lookout = Lookout(plan.name, plan.config)
         #: The run whose requests the lookout's doorkeeper reads, and when it reads them next.
         self._served, self._serve_at_s = "", 0.0
@@ -278,7 +281,7 @@ class Liaison:
 
     def run(self) -> None:
         """Take steps until the cluster has no run any more."""
-        told, has_swept = "", False
+        told, has_swept, self._start_timeout_s = "", False, _START_TIMEOUT_S
         while True:
             run, pause_s = None, _RESTING_S
             try:
@@ -351,9 +354,13 @@ class Liaison:
 
     def _wait(self, run: Run, reason: Reason, look: Look) -> float:
         assert run.place is not None
+        hindrance = look.explain(reason, run.place.wish)
         if run.standing is Standing.GUEST and reason is Reason.SETTLED:
-            self._offer(run, look)
-        _note(run, reason, look.explain(reason, run.place.wish))
+            try:
+                self._offer(run, look)
+            except ConfigurationError as error:  # Its clients are served all the same.
+                hindrance = f"This cluster is not ready to take over. {error}"
+        _note(run, reason, hindrance)
         if reason is Reason.SUCCESSOR:
             return _HURRIED_S
         is_idle = reason is Reason.VACANCY or (run.standing is Standing.OWNER and reason is Reason.SETTLED)
@@ -374,18 +381,20 @@ class Liaison:
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
     def _offer(self, run: Run, look: Look) -> Successor:
-        """Start the guest's members, and tell the owner where they are, unless it knows."""
+        """Start the guest's members, and tell the owner where they are, unless that was done just now."""
         from concoord_ray.archive.admission import offer  # noqa: PLC0415
 
         assert look.last is not None
         plan, owner, known = run.plan, look.last.owner.run_id, self._offered
         if known and (known[0], known[1].run_id) == (owner, plan.run_id) and time.monotonic() < self._offer_at_s:
             return known[1]
-        reports = members.await_members(plan, time.monotonic() + _START_TIMEOUT_S)
+        has_offered = known is not None and known[1].run_id == plan.run_id
+        reports = members.await_members(
+            plan, time.monotonic() + (_RESTART_TIMEOUT_S if has_offered else _START_TIMEOUT_S)
+        )
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
-        if known != (owner, guest):
-            unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
-            offer(self._lookout.chain.bucket, owner, guest)
+        unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
+        offer(self._lookout.chain.bucket, owner, guest)
         self._offered, self._offer_at_s = (owner, guest), time.monotonic() + _OFFER_INTERVAL_S
         return guest
 
@@ -401,9 +410,11 @@ class Liaison:
     def _end(self, run: Run, look: Look) -> None:
         assert run.place is not None
         if run.place.wish is Wish.RECOVER:
+            members.destroy(run.plan)
             raise ownership.Overtaken(
                 f"{self._lookout.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
-                f"this cluster is being drained."
+                f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
+                f"source= and force=True."
             )
         if run.place.wish is not Wish.LEAVE:
             logger.warning("%s", _refusal(self._lookout, look))
@@ -420,7 +431,7 @@ class Liaison:
             saved = chain.state(previous)
         claim = (lambda *_: None) if is_claimed else functools.partial(ownership.claim, plan, previous)
         try:
-            self._restored = members.build(plan, until_s, saved, self._progress, claim)
+            self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
         except ownership.Overtaken as error:  # The next look shows by whom.
             logger.info("%s", error)
             return

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
 _LISTED, _NAMED = 10_000, 10
+#: A successor that answers has this many times ``archive_takeover_s`` to claim. Then it counts as stuck.
+_SUCCESSOR_TIMEOUTS = 20
 
 
 def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | None = None) -> Run | None:
@@ -73,6 +75,12 @@ class Lookout:
         """Whether the link that ``read_last`` has returned no longer shows that its owner is alive."""
         return self._last is not None and self._last.is_stale(time.monotonic() - self._last_since_s)
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the last link has been silent for longer than any successor may take."""
+        watched_s = time.monotonic() - self._last_since_s
+        return self._last is not None and self._last.is_stale(watched_s / _SUCCESSOR_TIMEOUTS)
+
     def read_last(self) -> ChainLink | None:
         """Return the last link. Raises ArchiveUnavailable or StorageCorrupt.
 
@@ -113,6 +121,14 @@ class Look(Seen):
     @override
     def owner_answers(self) -> bool:
         return self.last is not None and ownership.members_answer(self.last.members, self.last.owner.ensemble)
+
+    @property
+    @override
+    def successor_is_busy(self) -> bool:
+        last = self.last
+        if last is None or last.successor is None or self._lookout.is_overdue:
+            return False
+        return ownership.members_answer(last.successor.members, last.owner.ensemble)
 
     @property
     def other_version(self) -> str:
@@ -158,10 +174,12 @@ class Look(Seen):
         is_working = self.report is not None and self.report.is_working and not self.report.is_ending
         return Writing.WORKING if is_working else Writing.HINDERED
 
-    @property
+    @cached_property
     @override
     def asked_by(self) -> Successor | None:
-        return None if self._lookout.doorkeeper is None else self._lookout.doorkeeper.asked_by
+        asking = None if self._lookout.doorkeeper is None else self._lookout.doorkeeper.asked_by
+        is_gone = asking and asking.members and not ownership.members_answer(asking.members, self._plan.ensemble)
+        return None if is_gone else asking
 
     @cached_property
     @override

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import math
 import socket
 import time
 from collections import Counter
@@ -116,6 +117,7 @@ def build(
     saved: SavedState | None = None,
     progress: OnProgress = unobserved,
     claim: Claimer = lambda *_: None,
+    start_timeout_s: float = math.inf,
 ) -> Restored | None:
     """Start the missing actors, decide the first view, and mark the ensemble as running.
 
@@ -126,7 +128,7 @@ def build(
     for the first view, since they would otherwise start an empty ensemble.
 
     ``claim`` is called at the last moment before the members can serve. So a start that fails leaves an archive as it
-    was.
+    was. ``start_timeout_s`` limits the wait for the members' first answers.
 
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
     started here are then removed, unless the run is still active, so that another process can finish the start.
@@ -139,7 +141,7 @@ def build(
         if plan.generation and saved is None and run.view is None:
             _await_recovery(plan, until_s)
         else:
-            state = _build(plan, until_s, saved, progress, claim)
+            state = _build(plan, until_s, saved, progress, claim, start_timeout_s)
         environment.reconciler_of(plan, until_s)
     except BaseException:
         if not records.is_active(plan):  # The process that stopped the run may have missed our newest actors.
@@ -167,12 +169,12 @@ def _stopped(plan: Plan) -> ConfigurationError:
 
 
 def _build(
-    plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer
+    plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer, start_timeout_s: float
 ) -> Restored | None:
     if records.find_view(plan) is not None:  # Its members serve as soon as they start.
         claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
-    reports = _first_reports(plan, until_s)
+    reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
     size, members = records.find_layout(plan).size, actors.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
     view = records.find_view(plan)

@@ -92,6 +92,7 @@ class Archiver:
     def tick(self, now_s: float) -> None:
         """Begin the requests that are due."""
         replica, writer = self._service.replica, self.writer
+        writer.has_stopped |= replica.is_ending and not writer.is_over
         if not (replica.is_leader or writer.is_over):
             writer.follow(replica.truncation.applied_slot)
             others = (each for each in self._participant.directory.members if each.member == replica.election.leader)

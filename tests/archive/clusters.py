@@ -110,7 +110,7 @@ class Look:
     """Implements ``Seen`` for one cluster of a world."""
 
     can_call_owner = True
-    delays_drain = holds_here = False  # They only delay a step, as a pause does.
+    delays_drain = holds_here = successor_is_busy = False  # They only delay a step, as a pause does.
 
     def __init__(self, world: World, own: Cluster) -> None:
         self.last, self.is_silent, self.is_drained = world.last, world.is_silent, own.is_drained
@@ -256,7 +256,7 @@ def disturbances(world: World, index: int) -> Iterator[World]:
     yield world.having(index, place=replace(place, wish=Wish.LEAVE), chosen=None)
     if place.standing is Standing.GUEST and place.wish is Wish.STAND_BY:
         yield world.having(index, place=replace(place, wish=Wish.OWN), chosen=None)
-    if place.standing is Standing.OWNER:
+    if place.standing is Standing.OWNER and not own.is_drained:  # A drained cluster refuses a recovery.
         recovering = Place(place.cluster, Wish.RECOVER, deposed=run_id(own))
         yield failed._replace(lossy=lossy).having(index, place=recovering, chosen=None, is_ahead=False, is_over=False)
 

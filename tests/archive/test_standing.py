@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.archive import standing
-from concoord_ray.archive.link import Successor
+from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
 from concoord_ray.archive.standing import End, HostRun, Place, Reason, Release, Standing, Wait, Wish, Writing, next_step
 from tests.archive.clusters import Breach, search
 
@@ -41,7 +41,7 @@ def test_no_order_of_steps_breaks_a_rule(wishes: tuple[Wish, ...], faults: int) 
         ("_may_own", "(Wish.CALL, Wish.LEAVE)", "(Wish.LEAVE,)", "S5"),
         ("_beside_owner", "owner.generation, owner.retention_s)", "owner.generation)", "S[68]"),
         ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
-        ("_is_reserved", " and not seen.is_silent", "", "S8"),
+        ("_is_reserved", "not seen.is_silent", "True", "S8"),
         ("as_owner", "(Wish.OWN, Wish.RECOVER)", "(Wish.RECOVER,)", "S8"),
     ],
 )
@@ -75,6 +75,17 @@ def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: d
     usual = {"is_drained": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
     seen: Any = SimpleNamespace(**usual | {"delays_drain": True} | facts)
     assert next_step(Place("blue", wish, Standing.OWNER), seen) == step
+
+
+def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
+    release = ChainLink(1, LinkKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
+    seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)
+    assert next_step(Place("blue", STAND_BY), seen) == Wait(Reason.SUCCESSOR)
+
+
+def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None:
+    seen: Any = SimpleNamespace(is_drained=True)
+    assert next_step(Place("blue", Wish.RECOVER), seen) == Wait(Reason.VACANCY)
 
 
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:

@@ -64,7 +64,7 @@ _LAST_CALLS = "say([tally.add() for _ in range(100)][-1])\n"
 _OUTAGE = """
 until(lambda: ((now := concoord.status()).archive_lag_s or 0) > outage_s and "Cannot write" in " ".join(now.notes))
 say("behind")
-until(lambda: (now := concoord.status()).archive_lag_s is not None and not now.notes)
+until(lambda: (now := concoord.status()).archive_lag_s is not None and "archive" not in " ".join(now.notes))
 """
 
 

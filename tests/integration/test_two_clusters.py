@@ -123,6 +123,8 @@ def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Sid
     blue(concoord.flush)
     with paused(blue):
         until(lambda: green(sides.is_owner), sides.PATIENCE_S, 0.5)
+        with pytest.raises(AssertionError, match=r"SessionExpired: .* was kept up to"):
+            green(sides.count)
         assert green(sides.take_token) > old_token
     until(lambda: blue(sides.is_fenced), sides.PATIENCE_S, 0.5)
     until(lambda: blue(sides.is_guest), sides.PATIENCE_S, 0.5)
