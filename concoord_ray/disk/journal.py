@@ -102,7 +102,8 @@ class Journal:
         self._file = _JournalFile(self._scratch, limits.reserved_bytes)
         self._thread: futures.Executor = futures.ThreadPoolExecutor(1, "concoord-journal")
         self._job: _FileJob | None = None
-        self._tail = _Tail(tail_of(directory, shared_memory), incarnation, limits.ring_bytes)
+        place = "" if os.path.lexists(tail_of(directory, "")) else shared_memory
+        self._tail = _Tail(tail_of(directory, place), incarnation, limits.ring_bytes)
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
         self._written = self._end = 0
         self._backlog: list[bytes] = []
@@ -166,10 +167,23 @@ class Journal:
     def _begin(self) -> None:
         try:
             self._file.rewrite(self._tail.incarnation, 0, ())
-            self._tail.keep()
+            self._begin_tail()
         except (OSError, StorageError) as error:
             self._scratch.failed(error)
             self._needs_rewrite = True
+
+    def _begin_tail(self) -> None:
+        """Write the first tail. If shared memory has no room for it, it stays beside the journal for good."""
+        try:
+            self._tail.keep()
+        except OSError as error:
+            if self._tail.path == (path := tail_of(self.directory, "")):
+                raise
+            logger.warning(
+                "%s cannot be written (%s), so a stall of the disk will hold up calls", self._tail.path, error
+            )
+            self._tail = _Tail(path, self._tail.incarnation, self._limits.ring_bytes)
+            self._tail.keep()
 
     def _resume(self) -> bool:
         """Go on from the files. Return False if there are none, or if they lack anything."""

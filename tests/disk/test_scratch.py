@@ -334,3 +334,14 @@ def test_only_the_data_of_ended_nodes_are_swept() -> None:
         assert elsewhere.exists()
         assert {node for node, voter in voters.items() if voter.journal.directory.exists()} == {"alive", "lingering"}
         voters["lingering"].journal.close()
+
+
+def test_an_acceptor_without_room_in_shared_memory_still_comes_back_as_itself(tmp_path: Path) -> None:
+    unusable, directory = tmp_path / "shm", tmp_path / "acceptor-0"
+    unusable.touch()
+    voter = Voter(directory, str(unusable))
+    voter.catch_up()
+    assert not voter.journal.fault
+    voter.journal.close()
+    with closing(Journal(directory, str(tmp_path), LIMITS, incarnation=NEW)) as again:  # Now there is room.
+        assert (again.incarnation, again.load()) == (OLD, list(START))
