@@ -37,7 +37,7 @@ from concoord_ray.paxos.messages import Role
 
 
 class Standing(str, enum.Enum):
-    """What a run is to its archive."""
+    """A run's relation to its archive."""
 
     #: It has no members. Its clients call those of another cluster.
     CLIENT = "client"
@@ -51,7 +51,7 @@ class Standing(str, enum.Enum):
 
 
 class Wish(str, enum.Enum):
-    """What a cluster's user has asked for."""
+    """The request of a cluster's user."""
 
     #: ``init(takeover=False)``
     CALL = "call"
@@ -125,7 +125,7 @@ class HostRun(msgspec.Struct, frozen=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """What a cluster has recorded about itself."""
+    """A cluster's record of its own standing and wish."""
 
     #: The id of its first run, by which other clusters know it.
     cluster: str
@@ -159,7 +159,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Seen(Protocol):
-    """What a cluster can find out. Most of it takes a request, so ``next_step`` reads only what it needs."""
+    """The facts that a cluster can find out. Most take a request, so ``next_step`` reads only those it needs."""
 
     @property
     def last(self) -> ChainLink | None:

@@ -163,7 +163,7 @@ class Look(Seen):
 
     @cached_property
     def report(self) -> ArchiveReport | None:
-        """What this cluster's leader says about the archive."""
+        """The report of this cluster's leader on the archive."""
         return ownership.find_report(self._plan)
 
     @property

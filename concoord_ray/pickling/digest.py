@@ -142,7 +142,7 @@ _ITERATORS = frozenset({"builtins", "itertools", "_collections"})
 
 
 class TypeInfo(NamedTuple):
-    """What a walk knows about a class."""
+    """A walk's record of one class."""
 
     token: bytes
     #: The nearest base that is in ``_KNOWN`` or has its own ``__reduce__``.

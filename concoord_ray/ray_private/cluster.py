@@ -1,4 +1,4 @@
-"""What we know about a Ray cluster: its nodes, their processes, the variables of its jobs, and its GCS.
+"""Assumptions about a Ray cluster: its nodes, their processes, the variables of its jobs, and its GCS.
 
 Importing this module does not import Ray. The ``concoord`` command asks it for ``RAY_AUTH_MODE``, which Ray reads when
 it is imported.

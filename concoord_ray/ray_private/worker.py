@@ -1,4 +1,4 @@
-"""What we know about one process of Ray: its connection, its ObjectRefs, its way to the GCS, and its running task."""
+"""Assumptions about one process of Ray: its connection, its ObjectRefs, its way to the GCS, and its running task."""
 
 from __future__ import annotations
 
