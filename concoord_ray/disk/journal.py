@@ -12,8 +12,9 @@ the position at which that answer's records end. The next process goes on as the
 tail together have every frame up to that position. If the disk has fallen behind by more than the ring holds, there is
 a gap, and that process starts as a new acceptor. So nothing has to be written to a bad disk to say that it is bad.
 
-When the ring is full, the loop waits for the disk, once and for about half a second. Then it goes on with a
-``fault``. The frames stay in this process until the disk takes them, which closes the gap.
+When the ring is full, the loop waits for the disk for about half a second. Then it goes on with a ``fault``, and with a
+much larger ring if shared memory has room. The frames also stay in this process until the disk takes them, which closes
+any gap.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import contextlib
 import logging
 import mmap
 import os
+import shutil
 import struct
 import sys
 import time
@@ -75,6 +77,8 @@ class Limits(NamedTuple):
     ring_bytes: int = 1 << 20
     #: The space that the file reserves beyond its end, for a moment in which the disk is full.
     reserved_bytes: int = 8 << 20
+    #: The size of the ring during a fault, though never more than an eighth of the free shared memory.
+    large_ring_bytes: int = 32 << 20
 
 
 class _FileJob(NamedTuple):
@@ -219,7 +223,17 @@ class Journal:
             if not self._collect(max(0.0, until_s - time.monotonic())):
                 if not self._scratch.fault:
                     self._scratch.failed(TimeoutError("the disk does not keep up"))
+                self._enlarge_ring()
                 return
+
+    def _enlarge_ring(self) -> None:
+        """Put off the gap that the newest frame would open. Without room in shared memory, it opens now."""
+        tail, usual_bytes = self._tail, self._limits.ring_bytes
+        if tail.size_bytes <= usual_bytes and tail.path.parent != self.directory:
+            with contextlib.suppress(OSError):
+                size_bytes = min(self._limits.large_ring_bytes, shutil.disk_usage(tail.path.parent).free // 8)
+                if self._end - self._written <= size_bytes:
+                    tail.resize(size_bytes, self._written)
 
     def _start(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Give the thread its next job, unless it has one."""
@@ -266,6 +280,8 @@ class Journal:
             self._compact_at = job.end + self._limits.growth_bytes + self._file.state_bytes
         try:
             self._tail.keep()  # Only now: the job has shown that the directory is this process's.
+            if self._tail.size_bytes > self._limits.ring_bytes >= 2 * (self._end - self._written):
+                self._tail.resize(self._limits.ring_bytes, self._written)
         except OSError as error:
             self._scratch.failed(error, self._tail.path)
         else:
@@ -413,9 +429,19 @@ class _Tail:
         """Write the tail to its path unless it is there, and show ``scratch.sweep`` that it is in use."""
         if self._file is not None and _is_at(self._file, self.path):
             os.utime(self.path)
-            return
+        else:
+            self._replace_by(self._memory)
+
+    def resize(self, size_bytes: int, position: int) -> None:
+        """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring goes on."""
+        other, position = _Tail(self.path, self.incarnation, size_bytes), min(position, self.end)
+        other.move_to(position)
+        other.add(b"", self.read_from(position)[: self.end - position], self.end)
+        self._replace_by(other._memory)
+
+    def _replace_by(self, content: memoryview) -> None:
         with _replacing(self.path) as descriptor:
-            _write(descriptor, 0, (self._memory,))  # This allocates all pages, so that no later store can fail.
+            _write(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
             memory, file = memoryview(mmap.mmap(descriptor, 0)), os.fstat(descriptor)
         self._numbers[0] = 0  # The old tail may only have been moved. No process must ever go on from it.
         self._use(memory, file)

@@ -84,6 +84,8 @@ class Disk:
         monkeypatch.setattr(journal, "_write", self.write)
 
     def write(self, descriptor: int, offset: int, pieces: Iterable[bytes]) -> int:
+        if threading.current_thread() is threading.main_thread():  # The event loop writes only to shared memory.
+            return self._write(descriptor, offset, pieces)
         assert self.answers.wait(20)
         if self.is_full:
             self._write(descriptor, offset, [b"".join(pieces)[:25]])
@@ -168,6 +170,25 @@ def test_on_a_bad_disk_an_acceptor_goes_on_and_never_comes_back_with_less(
     voter.catch_up()
     assert not voter.journal.fault
     voter.append(accepted(100))
+    voter.assert_survives()
+
+
+@pytest.mark.parametrize("fault", ["stalled", "full"])
+def test_a_larger_ring_bridges_a_long_fault_and_is_given_back(
+    directory: Path, tmp_path: Path, disk: Disk, fault: str
+) -> None:
+    voter = Voter(directory, str(tmp_path), LIMITS._replace(large_ring_bytes=10_000))
+    for first in (0, 300):
+        survival = []
+        with disk.failing(fault):
+            for slot in range(first, first + 300):
+                voter.append(accepted(slot))
+                survival.append(voter.would_survive())
+            assert voter.journal.fault
+        assert (survival[:80], survival[280:]) == ([True] * 80, [False] * 20)
+        voter.catch_up()
+        assert voter.would_survive()
+        assert voter.tail.stat().st_size < 2 * LIMITS.ring_bytes
     voter.assert_survives()
 
 
