@@ -19,7 +19,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.calls import GIVES_BACK, KEEP_CPU_S, PARKS, PendingCall, is_resident
+from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
 from concoord_ray.client.tracker import CallTracker
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
@@ -174,8 +174,8 @@ class FastPath:
             reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park, wait_s=wait_s)
         except (OSError, ConcoordError, ValueError):  # The connection failed. The loop sends the call again.
             return False
-        if reply is None:  # A release often misses a short wait, and its late reply is small.
-            return may_park or (wait_s is not None and call.flags & GIVES_BACK != 0)
+        if reply is None:  # Only after the full patience is that a sign of a bad connection.
+            return may_park or wait_s is not None
         if not isinstance(reply, Reply):
             call.may_be_sent = False
             return False

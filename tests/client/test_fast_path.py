@@ -94,7 +94,7 @@ def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
 
 def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(here: Members) -> None:
     path, permits = fast_path(here), here.create(Semaphore, 0).object_id
-    for method, flags in (("release", RELEASE), ("acquire", ACQUIRE)) * 3:
+    for method, flags in (("release", RELEASE), ("acquire", ACQUIRE), ("describe", 0)) * 3:
         call = PendingCall(calling(permits, method), flags=flags)
         here.client.run_briefly(call, 0.0)
         assert call.may_be_sent
