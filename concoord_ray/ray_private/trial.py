@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent import futures
 from typing import Any
 
 import ray
@@ -25,6 +26,9 @@ NEWEST_TESTED = (2, 61)
 #: How long a trial waits for something that Ray does at once on an idle machine.
 _PATIENCE_S = 30.0
 _POLL_S = 0.02
+#: These errors also come from a busy machine, or from a GCS that is away. A trial that raises one is repeated.
+_PASSING = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
+_ATTEMPTS, _RETRY_S = 6, 10.0
 
 
 def untested_release() -> list[str]:
@@ -51,12 +55,15 @@ def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
     ]
 
 
-def _failure_of(trial: Callable[[], object]) -> str:
+def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
     """Run a trial. Return why it has failed, or "" if it has passed."""
     token = IN_TRIAL.set(True)
     try:
         return "" if trial() else "Ray's internals work in another way"
     except Exception as error:  # A changed Ray may raise anything.
+        if attempts > 1 and isinstance(error, _PASSING):
+            time.sleep(_RETRY_S)
+            return _failure_of(trial, attempts - 1)
         return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
     finally:
         IN_TRIAL.reset(token)

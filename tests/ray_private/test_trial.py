@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -25,3 +27,11 @@ def test_a_newer_ray_is_reported(monkeypatch: pytest.MonkeyPatch, version: str, 
     monkeypatch.setattr(trial, "NEWEST_TESTED", (2, 61))
     monkeypatch.setattr(ray, "__version__", version)
     assert [version in text for text in trial.untested_release()] == [True] * is_newer
+
+
+def test_only_a_failure_that_lasts_is_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    away = ray.exceptions.RpcError("the GCS is away")
+    trials = {"passing": [away, True], "lasting": itertools.repeat(away), "changed": [TypeError("no"), True]}
+    monkeypatch.setattr(trial, "_TRIALS", {Mock(side_effect=outcomes): name for name, outcomes in trials.items()})
+    monkeypatch.setattr(trial, "_RETRY_S", 0.0)
+    assert [text.split()[3] for text in trial.find_losses(lambda: True)] == ["lasting", "changed"]
