@@ -7,7 +7,9 @@ Ray's traces. The registries push the same reports anyway, at most two seconds o
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
+from concurrent.futures import Future
 
 from typing_extensions import override
 
@@ -22,17 +24,18 @@ from concoord_ray.roles.wire import WireMessage
 
 
 class DirectoryWatch(ParticipantOwner):
-    """Stays connected to the registries of a run, on a thread of its own, until the process ends."""
+    """Stays connected to the registries of a run, on a thread of its own, until it is closed."""
 
     def __init__(self, plan: Plan) -> None:
-        self._config = plan.config
+        self.plan = plan
+        self._is_closed: Future[None] = Future()
         boot = plan.boot(Role.CLIENT, 0)
         self._participant = Participant(boot, None, RayDiscovery(boot), self)
         threading.Thread(target=self._run, name="concoord-directory", daemon=True).start()
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
-        listed, members = self._participant.listed, layout.members(self._config)
+        listed, members = self._participant.listed, layout.members(self.plan.config)
         return {
             (each.member.role, each.member.index): each
             for each in listed.members
@@ -41,11 +44,16 @@ class DirectoryWatch(ParticipantOwner):
             and each.member not in listed.late
         }
 
+    def close(self) -> None:
+        """Let the thread close its connections and end."""
+        self._is_closed.set_result(None)
+
     def _run(self) -> None:
-        loop = new_event_loop()
-        asyncio.set_event_loop(loop)
-        loop.run_until_complete(self._participant.start())
-        loop.run_forever()
+        with contextlib.closing(new_event_loop()) as loop:
+            asyncio.set_event_loop(loop)
+            loop.run_until_complete(self._participant.start())
+            loop.run_until_complete(asyncio.wrap_future(self._is_closed, loop=loop))
+            loop.run_until_complete(self._participant.stop())
 
     @override
     def broken(self, error: BaseException) -> None:

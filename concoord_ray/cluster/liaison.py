@@ -290,6 +290,7 @@ class Liaison:
                 if not has_swept:  # A crash may have left the members of an earlier run.
                     members.sweep(run.plan.name)
                     has_swept = True
+                self._watch(run)
                 pause_s, told = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S), ""
             except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
                 level = logging.INFO if str(error) == told else logging.WARNING
@@ -365,6 +366,17 @@ class Liaison:
             return _HURRIED_S
         is_idle = reason is Reason.VACANCY or (run.standing is Standing.OWNER and reason is Reason.SETTLED)
         return _RESTING_S if is_idle else _ROUND_S
+
+    def _watch(self, run: Run) -> None:
+        """Stay connected to the directory of the run that owns the archive, and to no other."""
+        from concoord_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
+
+        lookout, is_owner = self._lookout, run.standing is Standing.OWNER
+        if lookout.watch is not None and not (is_owner and lookout.watch.plan.run_id == run.plan.run_id):
+            lookout.watch.close()
+            lookout.watch = None
+        if lookout.watch is None and is_owner:
+            lookout.watch = DirectoryWatch(run.plan)
 
     def _serve_guests(self, run: Run) -> None:
         """As the owner, answer requests for the secret, and find those for a hand-over."""

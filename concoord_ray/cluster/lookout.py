@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
-from concoord_ray.archive.standing import Reason, Seen, Wish, Writing
+from concoord_ray.archive.standing import Reason, Seen, Standing, Wish, Writing
 from concoord_ray.cluster import ownership, records
 from concoord_ray.cluster.attachment import attachment_to, cluster_label
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
@@ -29,6 +29,7 @@ from concoord_ray.roles.directory import ArchiveReport
 
 if TYPE_CHECKING:
     from concoord_ray.archive.admission import Doorkeeper
+    from concoord_ray.cluster.directory_watch import DirectoryWatch
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
 _LISTED, _NAMED = 10_000, 10
@@ -66,6 +67,8 @@ class Lookout:
         self.chain = Chain(config.archive, name)
         #: The reader of the requests to this cluster's run, while that owns the archive.
         self.doorkeeper: Doorkeeper | None = None
+        #: That run's directory, which saves asking its replicas while all is well.
+        self.watch: DirectoryWatch | None = None
         self.drained_since_s: float | None = None
         self._last: ChainLink | None = None
         self._last_since_s = 0.0
@@ -164,6 +167,11 @@ class Look(Seen):
     @cached_property
     def report(self) -> ArchiveReport | None:
         """The report of this cluster's leader on the archive."""
+        run, watch = self._run, self._lookout.watch
+        if run and watch and run.layout and run.standing is Standing.OWNER and watch.plan.run_id == run.plan.run_id:
+            listed = ownership.best_report(watch.reports(run.layout).values())
+            if listed is not None and listed.is_working and not listed.is_ending:
+                return listed
         return ownership.find_report(self._plan)
 
     @property
