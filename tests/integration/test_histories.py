@@ -88,7 +88,6 @@ _PATHS: tuple[Callable[..., Any], ...] = (_direct, _remote, _aio)
 
 
 def test_locks_and_semaphores_are_linearizable_when_the_leader_dies(concoord_faults: Faults) -> None:
-    concoord_faults.wait_ready()
     ensemble = concoord_faults.ensemble
     objects: dict[str, tuple[Any, Model]] = {
         "lock": (concoord.Lock, models.Mutex(tokens=True)),
@@ -96,6 +95,7 @@ def test_locks_and_semaphores_are_linearizable_when_the_leader_dies(concoord_fau
         "semaphore": (concoord.Semaphore, models.Semaphore(permits=1)),
     }
     for name, (cls, model) in objects.items():
+        concoord_faults.wait_ready()  # Otherwise a busy machine may have no replica left to take over.
         recorder = Recorder(cls.options(ensemble=ensemble.name).remote(), name)
         with ThreadPoolExecutor(WORKERS) as pool:
             working = [pool.submit(recorder.work, worker) for worker in range(WORKERS)]

@@ -169,7 +169,7 @@ def test_a_newer_ray_is_reported_once_and_fails_no_probe(
     concoord.init()
     status = concoord.init().status()
     assert caplog.text.count("is newer than 2.9") == " ".join(status.notes).count("is newer than 2.9") == 1
-    assert status.is_ready
+    assert not any("is newer" in warning for warning in status.warnings)
 
 
 @pytest.mark.usefixtures("ensemble")

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import signal
-
 import pytest
 import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
+from tests.integration.members import await_all_alive, kill
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray]
@@ -74,11 +72,9 @@ def test_restarts_lose_no_permit_and_extra_releases_are_refused(own_ensemble: Ma
         name=ensemble.name,
     )
     assert holder.line() == "True"
-    status = ensemble.status()
-    assert status.leader is not None
+    status = await_all_alive(ensemble.name)
     for member in (*status.gateways, status.leader):
-        assert member.pid is not None
-        os.kill(member.pid, signal.SIGKILL)
+        kill(member)
     assert ray.get(semaphore.describe.remote(), timeout=WAIT_S) == "<DBoundedSemaphore count=0>"
     holder.kill()
     assert semaphore.acquire(timeout=WAIT_S) is True

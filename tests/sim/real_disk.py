@@ -11,11 +11,12 @@ the storage promises to notice one kind, a missing log; every other strikes afte
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import os
 import random
 import shutil
 import tempfile
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -64,6 +65,7 @@ from tests.sim.storage_faults import (
 #: The directory for files that cost no disk; any other is only slower.
 _RAM = Path("/dev/shm")
 _PREFIX = "concoord-sim-"
+_ABANDONED_S = 4 * 3600.0
 _DIES_WHILE_OPENING = 0.15
 _STOPS_IN_ORDER = 0.5
 _LOSES_LOG = 0.1
@@ -289,7 +291,7 @@ class RealJournal:
 
 def new_directory() -> Path:
     """A directory for the disks of one cluster, which its owner removes."""
-    return Path(tempfile.mkdtemp(prefix=f"{_PREFIX}{os.getpid()}-", dir=_parent()))
+    return Path(tempfile.mkdtemp(prefix=_PREFIX, dir=_parent()))
 
 
 @functools.cache
@@ -297,19 +299,10 @@ def _parent() -> Path:
     """Return the parent of the directories, after removing those that killed processes have left."""
     parent = _RAM if _RAM.is_dir() else Path(tempfile.gettempdir())
     for left in parent.glob(f"{_PREFIX}*"):
-        if not _is_alive(int(left.name.removeprefix(_PREFIX).partition("-")[0])):
-            shutil.rmtree(left, ignore_errors=True)
+        with contextlib.suppress(OSError):  # Its process has just removed it.
+            if time.time() - left.stat().st_mtime > _ABANDONED_S:  # A process id says nothing in another namespace.
+                shutil.rmtree(left, ignore_errors=True)
     return parent
-
-
-def _is_alive(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True
 
 
 class RealDisk:
