@@ -545,8 +545,7 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
     if ensemble not in _names and ray.is_initialized():
-        plans = map(records.find_plan, records.plan_names())
-        _names.update((plan.ensemble, plan.name) for plan in plans if plan is not None)
+        _names.update((plan.ensemble, plan.name) for plan in records.find_plans())
     name = _names.get(ensemble) or _name_of_lineage(ensemble)
     if info.name is not None:
         return Handle(name, ensemble, info)

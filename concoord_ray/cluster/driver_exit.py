@@ -63,7 +63,7 @@ def _leave() -> None:
     # The ``concoord`` command uses this namespace. It only observes the ensembles, so it does not wait for an archive.
     if not is_last and ray.get_runtime_context().namespace == records.NAMESPACE:
         return
-    for plan in filter(None, map(records.find_plan, records.plan_names())):
+    for plan in records.find_plans():
         try:
             if plan.config.archive:
                 _leave_run(plan, is_last=is_last)

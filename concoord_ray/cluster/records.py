@@ -25,6 +25,7 @@ Every function here blocks until the GCS answers. Never call one on a role's eve
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import hashlib
 import secrets
@@ -37,6 +38,7 @@ from msgspec.structs import force_setattr, replace
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import PROTOCOL_VERSION, OtherVersion
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
@@ -196,6 +198,7 @@ class Run(msgspec.Struct, frozen=True):
     #: The ``Reason`` for which the liaison waits in this place, if it waits; and that, or its last error, in words.
     waits_for: str = ""
     hindrance: str = ""
+    protocol: int = PROTOCOL_VERSION
 
     @property
     def place(self) -> Place | None:
@@ -250,15 +253,38 @@ class NameRecord(NamedTuple):
         return self.phase is Phase.ENDING
 
 
+class _AnyRun(msgspec.Struct):
+    """The part of a ``Run`` that every release can read. Release 0.1.0 did not record its protocol."""
+
+    protocol: int = 1
+
+
+_NO_RUN = msgspec.msgpack.encode(None)
+
+
 def find_record(name: str) -> NameRecord:
-    """Read the record of an ensemble name."""
-    while True:
-        number = max(_numbers(name), default=0)
-        if number == 0:
-            return NameRecord(name, 0)
-        found = records().get(_key(name, number))
-        if found is not None:  # Otherwise a later value has replaced it.
-            return NameRecord(name, number, msgspec.msgpack.decode(found, type=Run | None))
+    """Read the record of an ensemble name.
+
+    Raises OtherVersion if a release with another protocol runs the ensemble. This one would misread its record, and
+    could stop it without saving its last calls.
+    """
+    number, value = _last_value(name)
+    found = msgspec.msgpack.decode(value, type=_AnyRun | None)
+    if found is not None and found.protocol != PROTOCOL_VERSION:
+        release = "release 0.1.0" if found.protocol == 1 else f"a release with protocol version {found.protocol}"
+        raise OtherVersion(
+            f"The ensemble {name!r} was started by {release} of concoord_ray, so this release can neither call nor "
+            f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "
+            f"with that release, and only then install this one on every node."
+        )
+    return NameRecord(name, number, msgspec.msgpack.decode(value, type=Run | None))
+
+
+def _last_value(name: str) -> tuple[int, bytes]:
+    while number := max(_numbers(name), default=0):
+        if (value := records().get(_key(name, number))) is not None:  # Otherwise a later value has replaced it.
+            return number, value
+    return 0, _NO_RUN
 
 
 def _change(record: NameRecord, run: Run | None) -> bool:
@@ -523,9 +549,18 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def plan_names() -> list[str]:
-    """Return the names of all ensembles of the cluster."""
+    """Return the names of all ensembles of the cluster, whichever release runs them."""
     names = {key.split(":")[1] for key in records().keys("plan:")}
-    return sorted(name for name in names if find_plan(name) is not None)
+    return sorted(name for name in names if _last_value(name)[1] != _NO_RUN)
+
+
+def find_plans() -> list[Plan]:
+    """Return the plans of the cluster's ensembles, except those that a release with another protocol runs."""
+    found = []
+    for name in plan_names():
+        with contextlib.suppress(OtherVersion):
+            found.append(find_plan(name))
+    return [plan for plan in found if plan is not None]
 
 
 def _numbers(name: str) -> list[int]:

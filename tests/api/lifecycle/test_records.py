@@ -6,8 +6,11 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 
+from concoord_ray.api.ensemble import init, shutdown, status
+from concoord_ray.api.recovery import recover
 from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.records import Plan, Run
@@ -49,6 +52,21 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     assert records.find_plan("here") is None
     assert records.plan_names() == []
     assert len(cluster.store.records) == 1  # It says that nobody holds the name.
+
+
+@pytest.mark.parametrize("use", [init, shutdown, status, recover, attachment_to], ids=lambda use: use.__name__)
+def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster, use: Callable[[str], object]) -> None:
+    """Its record says nothing of its standing, so a shutdown would not wait for its archive."""
+    plan = {"name": "old", "ensemble": "e" * 32, "secret": b"s" * 32, "config": {"archive": "file:///a"}, "run_id": "1"}
+    cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
+    ours = begun(plan_of())
+    before = dict(cluster.store.records)
+    with pytest.raises(
+        ConfigurationError, match=r"started by release 0\.1\.0 .* call concoord\.shutdown\('old'\) with"
+    ):
+        use("old")
+    assert (records.plan_names(), records.find_plans()) == (["here", "old"], [ours])
+    assert cluster.store.records == before
 
 
 def test_attaching_to_an_ensemble_that_is_being_stopped_fails() -> None:
