@@ -52,7 +52,9 @@ _LOOK_AGAIN_S = 0.1
 #: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
 #: numbers cannot be mistaken for those of releases.
 MAGIC = b"CONCOORD"
-FILE_FORMAT = 1
+#: The layout is that of format 1. Release 0.1.0 must refuse these files: it would execute an acceptor's log by the
+#: rules of the first edition.
+FILE_FORMAT = 2
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.
 _PREAMBLE = struct.Struct(">8sHH")
@@ -74,8 +76,10 @@ def check_format(path: Path | str, magic: bytes, version: int) -> None:
     """Raise ``OtherFormat`` unless this version reads the file. The caller has verified the checksum of both fields."""
     if magic != MAGIC:
         raise OtherFormat(f"{path} was written by a development version of concoord_ray, whose data no release reads.")
-    if version != FILE_FORMAT:
-        raise OtherFormat(f"{path} is of format {version}, not {FILE_FORMAT}: read it with the version that wrote it.")
+    if not 1 <= version <= FILE_FORMAT:
+        raise OtherFormat(
+            f"{path} is of format {version}, not 1 to {FILE_FORMAT}: read it with the version that wrote it."
+        )
 
 
 @contextmanager

@@ -247,9 +247,9 @@ def test_the_newest_intact_snapshot_in_all_directories_of_a_replica_counts(disk:
 
 def test_no_snapshot_counts_if_the_newest_has_another_format(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
-        later.setattr("concoord_ray.disk.files.FILE_FORMAT", 2)
+        later.setattr("concoord_ray.disk.files.FILE_FORMAT", 99)
         disk.save(0, 9)
     disk.save(0, 5)
     kept = scanned(disk)
     assert not kept.replicas
-    assert "is of format 2" in kept.other_format
+    assert "is of format 99" in kept.other_format

@@ -223,9 +223,9 @@ def test_another_python_version_is_refused_and_its_file_left_alone(
 def test_another_format_is_refused_and_its_file_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:
-            patched.setattr(storage_files, "FILE_FORMAT", 2)
+            patched.setattr(storage_files, "FILE_FORMAT", 99)
             files.write(1, b"of tomorrow")
-        with pytest.raises(StorageError, match="is of format 2, not 1"):
+        with pytest.raises(StorageError, match="is of format 99, not 1 to"):
             files.newest()
     assert names(tmp_path) == [name(1)]
 

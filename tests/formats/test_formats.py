@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import random
 import re
+import secrets
 import shutil
 import sys
+import uuid
 import zlib
 from pathlib import Path
 
@@ -15,7 +18,9 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
 from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.link import Successor
 from concoord_ray.config import Config
+from concoord_ray.disk import files
 from concoord_ray.disk.durable import read_votes
 from concoord_ray.disk.files import read_file
 from concoord_ray.disk.log_files import read_saved
@@ -29,9 +34,10 @@ from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.store.table import refuse
 from tests.disk.pieces import VIEW, opened
+from tests.executor.test_sandbox import runner
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
-from tests.machine.log import Client, calling, result
+from tests.machine.log import Client, calling, error, result
 from tests.machine.restored import RestoredLog
 from tests.machine.test_families import of_key
 from tests.support.local import local_ensemble
@@ -88,10 +94,24 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)
     another = log.open()
     assert another.call(ids["tasks"], "qsize") == 1
-    if "users" in ids:  # From format 2 on.
-        assert [result(another.ask(of_key(ids["users"], key, "acquire", False))) for key in (17, 18)] == [False, True]
-        assert [each.item * 7 for each in another.call(ids["later"], "receive_many", 3)] == [2, 1]
-        assert another.call(ids["paused"], "acquire", blocking=False) is False
+    if "users" in ids:
+        check_additions_of_format_2(another, ids)
+
+
+def check_additions_of_format_2(another: Client, ids: dict[str | None, int]) -> None:
+    writer = Client(another.log, 4)
+    writer.seq = 1000
+    assert [result(another.ask(of_key(ids["users"], key, "acquire", False))) for key in (17, 18)] == [False, True]
+    assert [result(another.ask(of_key(ids["scores"], key, "getvalue"))) for key in (17, 18)] == [6, 5]
+    ready = another.call(ids["later"], "receive_many", 3)
+    assert [(each.id, each.item * 7) for each in ready] == [(2101567384217649, 2), (2101567384215649, 1)]
+    assert another.call(ids["paused"], "acquire", blocking=False) is False
+    assert "force_release" in str(error(writer.ask(calling(ids["forced"], "release"))))
+    replies = another.send(calling(ids["overdue"], "put", "fresh"))
+    assert [result(each).item for each in replies if each.session == writer.session] == ["fresh"]
+    assert another.call(ids["full"], "get")[0] == app.Key(5)
+    another.ask(keyed(ids["full"], "put", "next"))  # The put that has waited has used this key up.
+    assert another.call(ids["full"], "get_many", 2) == ["next"]
 
 
 def test_the_present_format_has_golden_files_of_two_pythons() -> None:
@@ -134,6 +154,11 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
     chain = Chain(f"file://{tmp_path}/archive", "default")
     last = chain.end().link
     assert (last.owner.generation, last.owner.config.session_ttl_s, chain.read(1).members[0].port) == (7, 20, 14000)
+    if path.name.startswith("format1-"):
+        assert (last.age_s, last.stretches, last.founder, last.successor) == (0, (), "", None)
+    else:
+        assert (last.age_s, last.stretches[-1].end_ns, last.founder) == (60, last.as_of_ns, "run")
+        assert (last.owner.secret_id, last.successor) == ("secret", Successor("next", "guest", chain.read(1).members))
     for saved in (chain.state(last), read_saved(tmp_path / "replica-0")):
         assert saved is not None
         assert (saved.snapshot, saved.values, saved.python) == (snapshot, values, header.python)
@@ -145,6 +170,25 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
     assert msgspec.msgpack.decode(votes.manifest.config, type=Config).session_ttl_s == 20
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
         assert tuple(each.pvalue.value for each in storage.load() if isinstance(each, Accepted)) == values
+
+
+@each_of([path for path in OURS if path.name.startswith("format1-")])
+def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
+    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would execute the new votes by the rules of the first edition."""
+    shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
+    with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
+        assert storage.manifest is not None
+    monkeypatch.setattr(files, "FILE_FORMAT", 1)
+    with pytest.raises(files.OtherFormat):
+        read_votes(tmp_path / "acceptor-0")
+
+
+def test_a_replay_draws_what_the_second_edition_has_drawn() -> None:
+    """A log has only the leader's entropy, so other values need another edition."""
+    drawn = runner()(lambda: [uuid.uuid4().hex, secrets.token_hex(4), random.random(), concoord.random().random()])
+    assert drawn == ["a272300b8bee48a9948fad582146ea54", "525722a0", 0.022651123834819376, 0.924986873918987]
 
 
 @each_of(BACKUPS)

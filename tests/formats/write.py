@@ -26,7 +26,7 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import Contact, LinkKind, RunInfo
+from concoord_ray.archive.link import Contact, LinkKind, RunInfo, Successor
 from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.keys import call_key
@@ -34,11 +34,13 @@ from concoord_ray.config import Config
 from concoord_ray.disk.durable import Manifest
 from concoord_ray.disk.files import SnapshotFiles, write_file
 from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.sealed import seal
 from concoord_ray.pickling.versions import ship_by_value
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, ObjectInfo, encode_message
+from concoord_ray.protocol.owners import CallSite
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
@@ -124,14 +126,32 @@ def first_half() -> tuple[Client, dict[str, int]]:
 
 
 def _use_format_2(client: Client) -> None:
-    """Use what format 2 has added: a family, sealed values, priorities, a detached delivery and a pause."""
-    command = msgspec.structs.replace(_creation("users", concoord.Lock), is_family=True)
-    client.ask(of_key(result(client.ask(command)).object_id, 17, "acquire"))
+    """Use what format 2 has added, as session 4: families, sealed values, lost grants, and more of the queues."""
+    for name, cls, args, method in (
+        ("users", concoord.Lock, (), "acquire"),
+        ("scores", concoord.Counter, (5,), "increment"),
+    ):
+        command = msgspec.structs.replace(_creation(name, cls, *args), is_family=True)
+        client.ask(of_key(result(client.ask(command)).object_id, 17, method))
     later = _create(client, "later", concoord.WorkQueue, visibility_timeout=600)
     for priority in (1, 3, 2):
         client.call(later, "put", seal(Fraction(priority, 7)), priority=priority)
     client.call(later, "receive", detach=True)
+    client.call(later, "stats")  # Snapshots keep the reply.
     client.call(_create(client, "paused", concoord.RateLimiter, 5), "pause", 600)
+
+    forced = _create(client, "forced", concoord.Lock)
+    client.ask(msgspec.structs.replace(calling(forced, "acquire"), site=CallSite("app.py", 7, "main")))
+    client.call(forced, "inspect")
+    client.call(forced, "force_release")
+    overdue = _create(client, "overdue", concoord.WorkQueue, max_attempts=1, visibility_timeout=0.01)
+    client.call(overdue, "put", "slow")
+    client.call(overdue, "receive")
+    client.log.pass_time(0.01)
+    client.park(overdue, "receive", detach=True)
+    full = _create(client, "full", concoord.Queue, 1)
+    client.call(full, "put", seal([app.Key(5), "x" * 1000]))
+    assert client.send(keyed(full, "put", "next")) == []
 
 
 def attributes_by_tag() -> dict[str, str]:
@@ -157,11 +177,16 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
     segment = Segment("here", slot, tuple(batches[slot:]))
 
     chain = Chain(f"file://{folder}/archive", "default")
-    run = RunInfo("run", "here", 7, "here", 1, f"3.{python}", {"session_ttl_s": config.session_ttl_s})
-    chain.claim(run, None, (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),), snapshot)
+    run = RunInfo(
+        "run", "here", 7, "here", PROTOCOL_VERSION, f"3.{python}", {"session_ttl_s": config.session_ttl_s}, "secret"
+    )
+    members = (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),)
+    chain.claim(run, None, members, snapshot)
     claim = chain.read(1)
     link = msgspec.structs.replace(claim.following(LinkKind.LOG, run, claim.wall_ns), next_slot=segment.next_slot)
-    chain.append(link.with_readings(readings_in(segment)), claim, segment)
+    link = chain.append(link.with_readings(readings_in(segment)), claim, segment).link
+    release = link.following(LinkKind.RELEASE, run, link.wall_ns)
+    chain.append(msgspec.structs.replace(release, age_s=60.0, successor=Successor("next", "guest", members)), link)
 
     snapshots = SnapshotFiles(folder / "replica-0", ensemble="here")
     snapshots.write(slot, snapshot)
