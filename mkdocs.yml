@@ -16,7 +16,8 @@ plugins:
         python:
           options:
             extensions: [griffe_sphinx] # Reads the `#:` comments of attributes.
-            filters: ["!^_", "!^concoord_(?!ensemble|faults|local|call_once)", "!^object_id$"]
+            filters: ["!^_", "!^concoord_(?!ensemble|faults|local|call_once)", "!^(object_id|chosen|of_caller)$"]
+            group_by_category: false
             inherited_members: true
             members_order: source
             merge_init_into_class: true
@@ -57,10 +58,19 @@ nav:
       - docs/how-it-works.md
       - docs/speed.md
       - SECURITY.md
-  - Reference:
-      - reference/objects.md
-      - reference/functions.md
+  - API reference:
+      - reference/handles.md
+      - reference/classes.md
+      - reference/locks.md
+      - reference/events.md
+      - reference/queues.md
+      - reference/values.md
+      - reference/ensembles.md
+      - reference/saved-state.md
+      - reference/status.md
+      - reference/testing.md
       - reference/errors.md
+  - Reference:
       - docs/limits.md
       - docs/glossary.md
       - CHANGELOG.md

@@ -7,19 +7,74 @@ from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
 
 import concoord_ray as concoord
-from concoord_ray import objects
+from concoord_ray import objects, testing
 from concoord_ray.runtime.methods import method_flags
 
 ROOT = Path(__file__).parents[1]
-SHIPPED = {f"{cls.__module__}.{cls.__name__}": cls for cls in (getattr(objects, name) for name in objects.__all__)}
-#: What users meet without importing it from the top of the package.
-ALSO_PUBLIC = (
-    *("runtime.typed.Options", "config.Config", "testing.faults.Faults"),
-    *("testing.in_process.local", "testing.in_process.LocalEnsemble"),
-    *("protocol.reports.Inspection", "protocol.reports.Holder", "protocol.reports.Waiting"),
-    "protocol.reports.TimerFailure",
-    *("protocol.results.ExecutorLoad", "protocol.results.MethodTime"),
+ERRORS = sorted(
+    name for name in concoord.__all__ if isinstance(cls := getattr(concoord, name), type) and issubclass(cls, Exception)
 )
+CREATING = "Create and call these objects [like any other](handles.md), as in `concoord.{}.remote()`."
+#: The reference. Each page has a title, an introduction, and its names in order. A name with a dot is one that users
+#: meet without importing it from the top of the package.
+REFERENCE = {
+    "handles": (
+        "Objects and handles",
+        """Every class, yours or shipped, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
+        You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`.""",
+        "ReplicatedClass runtime.typed.Options Handle Method Family get list_objects delete",
+    ),
+    "classes": (
+        "Your own classes",
+        "[Objects](../docs/objects.md) shows how to write a replicated class.",
+        "replicated readonly when blocking takes gives_back Typed method now random call_later Timer upgrade resume",
+    ),
+    "locks": (
+        "Locks and permits",
+        f"{CREATING.format('Lock')} [Waiting and locks](../docs/locks.md) has examples.",
+        "Lock RLock RWLock MultiLock Semaphore BoundedSemaphore RateLimiter Election lease",
+    ),
+    "events": ("Events and conditions", CREATING.format("Event"), "Event Condition Barrier CountDownLatch"),
+    "queues": (
+        "Queues",
+        f"{CREATING.format('Queue')} [Work queues](../docs/work-queues.md) has examples for `WorkQueue`.",
+        "Queue LifoQueue PriorityQueue WorkQueue Delivery DeadLetter QueueStats",
+    ),
+    "values": (
+        "Counters, maps and sets",
+        CREATING.format("Map"),
+        "Counter AtomicReference AtomicLong Map Dict Set Watch Change",
+    ),
+    "ensembles": (
+        "Ensembles and settings",
+        "[Running it](../docs/running.md) shows how to start and stop an ensemble.",
+        "init shutdown Ensemble config.Config",
+    ),
+    "saved-state": (
+        "Archives and backups",
+        "[Keeping state](../docs/keeping-state.md) and [Undo](../docs/undo.md) show these functions at work.",
+        "flush take_over backup restore recover",
+    ),
+    "status": (
+        "Status and inspection",
+        "These functions give a program what [the command line](../docs/running.md#check-the-ensemble) shows.",
+        """status ps inspect kill_session EnsembleStatus MemberStatus protocol.results.ExecutorLoad
+        protocol.results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse protocol.reports.ObjectReport
+        protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
+        protocol.reports.Deadlock protocol.reports.TimerFailure""",
+    ),
+    "testing": (
+        "Fixtures for your tests",
+        "[Your tests](../docs/your-tests.md) shows how to use the fixtures.",
+        """pytest_plugin.concoord_local pytest_plugin.concoord_ensemble pytest_plugin.concoord_faults testing.local
+        testing.LocalEnsemble testing.Faults""",
+    ),
+    "errors": (
+        "Errors and warnings",
+        "[When something breaks](../docs/failures.md#errors) says what to do about an error.",
+        " ".join(ERRORS),
+    ),
+}
 
 
 def on_files(files, config):
@@ -43,34 +98,50 @@ def _page(config, name, text):
 
 
 def _reference():
-    """Return the pages of the reference, which have all public names."""
-    errors, others = [], []
-    for name in sorted(set(concoord.__all__) - {*objects.__all__, "MultiLock"}, key=str.swapcase):
-        found = getattr(concoord, name)
-        (errors if isinstance(found, type) and issubclass(found, Exception) else others).append(name)
-    shipped = (
-        "Shipped objects\n\nCreate one by `concoord.Lock.remote(...)`. Its methods also have `.remote` and `.aio`."
-    )
-    sections = {
-        "objects": (shipped, [*SHIPPED, "concoord_ray.MultiLock"]),
-        "functions": ("Functions and classes", [f"concoord_ray.{name}" for name in (*others, *ALSO_PUBLIC)]),
-        "errors": ("Errors and warnings", [f"concoord_ray.{name}" for name in errors]),
-    }
+    """Return the pages of the reference."""
     return {
-        f"reference/{page}.md": "\n\n".join([f"# {title}", *(f"::: {name}" for name in names)])
-        for page, (title, names) in sections.items()
+        f"reference/{page}.md": "\n\n".join([f"# {title}", introduction, *map(_entry, names.split())])
+        for page, (title, introduction, names) in REFERENCE.items()
     }
+
+
+def _entry(name):
+    """Return the entry for a name. A shipped class leaves out what all classes have, and what its shipped base has."""
+    entry = f"::: concoord_ray.{name}"
+    if name not in objects.PLAIN:
+        return entry
+    methods = _own_methods(name)
+    entry += f"\n    options: {{members: {methods}, inherited_members: {methods}}}"
+    if base := _shipped_base(name):
+        entry += f"\n\n`{name}` also has all methods of [`{base.__name__}`][concoord_ray.{base.__name__}]."
+    return entry
+
+
+def _shipped_base(name):
+    return next((base for base in objects.PLAIN[name].__bases__ if base in objects.PLAIN.values()), None)
+
+
+def _own_methods(name):
+    """Return the public methods of a shipped class, without those of its shipped base. An alias has none."""
+    cls, base = objects.PLAIN[name], _shipped_base(name)
+    if name != cls.__name__:
+        return []
+    own = method_flags(cls).keys() - (method_flags(base) if base else ())
+    in_order = dict.fromkeys(each for ancestor in cls.__mro__ for each in vars(ancestor))
+    return [each for each in in_order if each in own and not each.startswith("_")]
 
 
 def on_page_markdown(markdown, **_):
     """Point links to source files at the pages for them."""
-    markdown = markdown.replace("concoord_ray/config.py)", "reference/functions.md#concoord_ray.config.Config)")
+    markdown = markdown.replace("concoord_ray/config.py)", "reference/ensembles.md#concoord_ray.config.Config)")
     return re.sub(r"(examples/\w+)\.py\)", r"\1.md)", markdown)
 
 
 def on_post_build(config):
-    """Fail if the reference lacks a method of a shipped object."""
-    page = Path(config.site_dir, "reference/objects.html").read_text(encoding="utf-8")
-    methods = [f"{path}.{name}" for path, cls in SHIPPED.items() for name in method_flags(cls) if name[0] != "_"]
-    if missing := [each for each in methods if f'id="{each}"' not in page]:
-        raise PluginError(f"The reference lacks {', '.join(missing)}.")
+    """Fail unless every public name, and every method of a shipped object, is on exactly one page of the reference."""
+    pages = [Path(config.site_dir, f"reference/{page}.html").read_text(encoding="utf-8") for page in REFERENCE]
+    names = [*concoord.__all__, *(f"testing.{name}" for name in testing.__all__)]
+    names += [f"{name}.{method}" for name in objects.PLAIN for method in _own_methods(name)]
+    counts = {name: sum(f'id="concoord_ray.{name}"' in page for page in pages) for name in names}
+    if wrong := [f"{name} on {count}" for name, count in counts.items() if count != 1]:
+        raise PluginError(f"Each name belongs on one page of REFERENCE in docs/pages.py, not {', '.join(wrong)}.")
