@@ -31,6 +31,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a background job of a shell. All processes that the tests start would ignore Ctrl-C and ray.cancel too.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# By default, a worker that Ray starts gets a thirtieth of the CPU time of any other process, such as a simulator.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 #: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
 QUICK_SEEDS = 2
 

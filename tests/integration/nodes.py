@@ -33,8 +33,6 @@ _OPTIONS = (
 )  # fmt: skip
 #: Ray takes a killed node for dead after some 3 s instead of 15; a slow one still has its time.
 _HEALTH_CHECKS = {"RAY_health_check_period_ms": "500", "RAY_health_check_initial_delay_ms": "500"}
-#: At Ray's lower priority for workers, the daemons of all these nodes would starve them.
-_NOT_NICE = {"RAY_worker_niceness": "0"}
 #: For a head with room for gateways, but not for members.
 SMALL_HEAD = (f"--memory={(3 << 20) - 1}",)
 _PRIVATE_MOUNTS = ("unshare", "--mount")
@@ -65,7 +63,7 @@ class Nodes:
         #: Where each node sees its own volume. If ``can_mount`` is False, all nodes share this directory.
         self.storage = self.root / "data"
         self.storage.mkdir()
-        self.env = {**os.environ, **_HEALTH_CHECKS, **_NOT_NICE, **(env or {})}
+        self.env = {**os.environ, **_HEALTH_CHECKS, **(env or {})}
         self.nodes: dict[str, Node] = {}
         self._started: list[Node] = []
         self._can_mount = can_mount()
