@@ -112,15 +112,15 @@ class Writing(enum.Enum):
     OVER = enum.auto()
 
 
-class HostRun(msgspec.Struct, frozen=True):
+class RemoteOwner(msgspec.Struct, frozen=True):
     """The run in another cluster whose members serve this cluster's clients."""
 
     run_id: str
     registries: tuple[Contact, ...]
 
     @classmethod
-    def of(cls, run_id: str, members: tuple[Contact, ...]) -> HostRun:
-        """Return the host that has these members."""
+    def of(cls, run_id: str, members: tuple[Contact, ...]) -> RemoteOwner:
+        """Return the owner that has these members."""
         return cls(run_id, tuple(sorted(each for each in members if each.member.role is Role.REGISTRY)))
 
 
@@ -133,7 +133,7 @@ class Place(msgspec.Struct, frozen=True):
     #: Its current run. Both are None before the first.
     standing: Standing | None = None
     run: RunInfo | None = None
-    host: HostRun | None = None
+    remote_owner: RemoteOwner | None = None
     #: Where the state of a claiming run comes from, and the number of the link that its claim follows. That number is 0
     #: if the archive was empty.
     source: Source = Source.ARCHIVE
@@ -231,9 +231,9 @@ class Begin(msgspec.Struct, frozen=True):
 
 
 class Follow(msgspec.Struct, frozen=True):
-    """Point the cluster's clients at the members of ``host``."""
+    """Point the cluster's clients at the members of ``owner``."""
 
-    host: HostRun
+    owner: RemoteOwner
 
 
 class AskForHandOver(msgspec.Struct, frozen=True):
@@ -269,7 +269,7 @@ def next_step(place: Place, seen: Seen) -> Step:
         return _while_claiming(place, seen)
     if place.wish is Wish.RECOVER:
         return _before_recovery(place, seen)
-    if place.wish is Wish.LEAVE and not (place.host is not None and seen.holds_here):
+    if place.wish is Wish.LEAVE and not (place.remote_owner is not None and seen.holds_here):
         return End()
     if place.standing is Standing.GUEST and not _may_own(place, seen):
         return _as_client(place)
@@ -282,9 +282,9 @@ def next_step(place: Place, seen: Seen) -> Step:
 def after(place: Place, step: Follow | ClaimAfter | Release) -> Place:
     """Return the place that a run records before it takes a step."""
     if isinstance(step, Follow):
-        return replace(place, host=step.host)
+        return replace(place, remote_owner=step.owner)
     if isinstance(step, ClaimAfter):
-        return replace(place, standing=Standing.CLAIMING, host=None, after_link=step.after_link)
+        return replace(place, standing=Standing.CLAIMING, remote_owner=None, after_link=step.after_link)
     return replace(place, standing=Standing.RELEASING, successor=step.successor)
 
 
@@ -293,8 +293,10 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
     if step.standing is Standing.CLAIMING:
         after_link = 0 if last is None else last.number
         return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
-    host = HostRun.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.host
-    return Place(place.cluster, place.wish, step.standing, run, host)
+    owner = (
+        RemoteOwner.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.remote_owner
+    )
+    return Place(place.cluster, place.wish, step.standing, run, owner)
 
 
 def _may_own(place: Place, seen: Seen) -> bool:
@@ -332,9 +334,9 @@ def _await_successor(place: Place, release: ChainLink) -> Follow | Wait:
 
 def _following(place: Place, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
     """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
-    host = HostRun.of(run_id, members)
-    is_known = place.host is not None and place.host.run_id == run_id and host.registries in ((), place.host.registries)
-    return None if is_known else Follow(host)
+    owner, known = RemoteOwner.of(run_id, members), place.remote_owner
+    is_known = known is not None and known.run_id == run_id and owner.registries in ((), known.registries)
+    return None if is_known else Follow(owner)
 
 
 def _is_own(place: Place, link: ChainLink | None) -> bool:

@@ -33,7 +33,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
 from concoord_ray.protocol.messages import Request
-from concoord_ray.roles.directory import Boot, Discovery, HostInfo, gateway_index
+from concoord_ray.roles.directory import Boot, Discovery, ProcessInfo, gateway_index
 from concoord_ray.roles.participant import Participant, exit_broken
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
@@ -81,9 +81,9 @@ class _Mailbox:
 class GatewayRole(LeaderClient):
     """The gateway of one node. It sends requests to the leader only to end the sessions of dead processes."""
 
-    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
-        super().__init__(boot, host, discovery)
-        self._node_id = host.node_id
+    def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        super().__init__(boot, process, discovery)
+        self._node_id = process.node_id
         self._mailboxes: dict[str, _Mailbox] = {}
         self._collecting = 0
         #: Whether no more results are expected, after a shutdown.

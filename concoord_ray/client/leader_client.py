@@ -12,7 +12,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
-from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport, Moved
+from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
 from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
@@ -22,8 +22,8 @@ _TICK_INTERVAL_S = 0.1
 class LeaderClient(ParticipantOwner):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
-    def __init__(self, boot: Boot, host: HostInfo | None, discovery: Discovery) -> None:
-        self.participant = Participant(boot, host, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+    def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
+        self.participant = Participant(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         #: What errors advise if no replica can be reached; empty for the usual advice.
         self.advice = ""

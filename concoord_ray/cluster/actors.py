@@ -50,7 +50,7 @@ from concoord_ray.ray_private.cluster import (
     without_advice_on_groups,
 )
 from concoord_ray.ray_private.worker import StoredValue, store_for_owner
-from concoord_ray.roles.directory import Boot, Discovery, HostInfo, MemberReport, MembersChanged, gateway_index
+from concoord_ray.roles.directory import Boot, Discovery, MemberReport, MembersChanged, ProcessInfo, gateway_index
 from concoord_ray.roles.participant import exit_broken
 from concoord_ray.roles.wire import Result
 
@@ -221,7 +221,7 @@ _RECONCILER_POLL_S = 10.0
 class RayDiscovery(Discovery):
     """Finds the first view in Ray's GCS, and the registries by their actor names.
 
-    Clients and gateways follow their cluster from run to run, and find the registries of its host while it has one.
+    Clients and gateways follow their cluster from run to run, and find the registries of a remote owner while it has one.
 
     Blocking requests to Ray run in threads, so the role's event loop never blocks.
     """
@@ -254,12 +254,12 @@ class RayDiscovery(Discovery):
         if run is None:
             return {}
         self._plan = run.plan
-        host = None if self._is_member or run.place is None else run.place.host
-        last, self._run_id = self._run_id, (host or run.plan).run_id
+        owner = None if self._is_member or run.place is None else run.place.remote_owner
+        last, self._run_id = self._run_id, (owner or run.plan).run_id
         if last not in (None, self._run_id):
             raise MembersChanged
-        if host is not None:
-            return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in host.registries}
+        if owner is not None:
+            return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in owner.registries}
         layout = run.layout or Layout.first(self._plan.config)
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))
@@ -312,7 +312,7 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
     return described
 
 
-def _class_of(role: Role) -> Callable[[Boot, HostInfo, RayDiscovery], Any]:
+def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
     """Import and return the class that implements a role.
 
     The import is lazy because importing all roles takes twice as long as importing the acceptor, and clients need no
@@ -381,7 +381,7 @@ class RoleActor:
         context = ray.get_runtime_context()
         with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
             warnings.simplefilter("ignore", DeprecationWarning)
-            host = HostInfo(
+            process = ProcessInfo(
                 str(ray.util.get_node_ip_address()),  # type: ignore[no-untyped-call]
                 context.get_node_id(),
                 os.getpid(),
@@ -393,20 +393,20 @@ class RoleActor:
         EventRecorder(Plan.of(decoded)).start()
         self._has_started = asyncio.Event()
         self._fault = ""
-        self._boot, self._host = decoded, host
-        self._reporting = asyncio.get_running_loop().create_task(report_starvation(decoded, host.node_id))
+        self._boot, self._process = decoded, process
+        self._reporting = asyncio.get_running_loop().create_task(report_starvation(decoded, process.node_id))
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
-        if revive is not None and not host.is_restarted:  # If a trial ends the process, it does so only once.
+        if revive is not None and not process.is_restarted:  # If a trial ends the process, it does so only once.
             threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
-        if not await self._start(decoded, host):
-            self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, host))
+        if not await self._start(decoded, process):
+            self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
-    async def _start(self, boot: Boot, host: HostInfo) -> bool:
+    async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
         from concoord_ray.cluster.monitoring import Exporter  # noqa: PLC0415
 
         try:
-            role = _class_of(boot.role)(boot, host, self._discovery)
+            role = _class_of(boot.role)(boot, process, self._discovery)
             await role.start()
         except Exception as error:
             is_known = str(error) == self._fault
@@ -423,12 +423,12 @@ class RoleActor:
             self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
-    async def _keep_starting(self, boot: Boot, host: HostInfo) -> None:
+    async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:
         backoff = Backoff(boot.config.disk_retry_s / 8, boot.config.disk_retry_s)
         is_started = False
         while not is_started:
             await asyncio.sleep(backoff.next_s())
-            is_started = await self._start(boot, host)
+            is_started = await self._start(boot, process)
         logger.critical("%s %d has started after all", boot.role, boot.index)
 
     @ray.method(concurrency_group=_STATUS)
@@ -479,11 +479,11 @@ class RoleActor:
         With ``is_shutdown``, delete the data of all of the run's members on this node.
         """
         await self.stop()
-        if self._host.scratch:
+        if self._process.scratch:
             from concoord_ray.disk.scratch import delete  # noqa: PLC0415  # It would slow every first call.
 
-            own = self._boot.data_directory(self._host.scratch)
-            await asyncio.to_thread(delete, own.parent if is_shutdown else own, self._host.shared_memory)
+            own = self._boot.data_directory(self._process.scratch)
+            await asyncio.to_thread(delete, own.parent if is_shutdown else own, self._process.shared_memory)
 
     async def save(self, slot: int) -> None:
         """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""
@@ -540,7 +540,7 @@ class ReplicaActor(RoleActor):
             self._waking = asyncio.get_running_loop().create_task(self._keep_waking())
 
     async def _keep_waking(self) -> None:
-        """Wake the liaison when clients come to a guest's replica, since their host has then released the archive."""
+        """Wake the liaison when clients come to a guest's replica, since the owner has then released the archive."""
         is_called = (await self._replica()).is_called
         while await is_called.wait():
             is_called.clear()

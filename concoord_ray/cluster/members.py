@@ -662,7 +662,7 @@ def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
-    """Return the status of the host's members, from their directory. ``own`` is the status of the guest's members."""
+    """Return the status of the owner's members, from their directory. ``own`` is the status of the guest's members."""
     plan = run.plan
     participant = attachment_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.participant
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S

@@ -54,7 +54,7 @@ from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
-from concoord_ray.store.groups import Group, Host, InboundReferences, owner_of
+from concoord_ray.store.groups import Group, InboundReferences, TableEffects, owner_of
 from concoord_ray.store.keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
@@ -105,7 +105,7 @@ _TRACEBACK_CHARACTERS = 4000
 _LOG_AGAIN_S = 60.0
 
 
-class Calls(Host):
+class Calls(TableEffects):
     """The calls and sessions of one ensemble. It implements ``Effects``, the interface that primitives use."""
 
     def __init__(self, ensemble: str, config: Config, on_user_code: Callable[[CallContext], None]) -> None:

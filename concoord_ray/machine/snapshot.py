@@ -43,7 +43,7 @@ from concoord_ray.runtime.introspection import identity, summary_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.group_data import Reader, Writer
-from concoord_ray.store.groups import Deleted, Frozen, Group, Host, Record, Stub, Suspension, owner_of
+from concoord_ray.store.groups import Deleted, Frozen, Group, Record, Stub, Suspension, TableEffects, owner_of
 from concoord_ray.store.table import ObjectTable
 
 _CORE_LENGTH = struct.Struct(">Q")
@@ -120,10 +120,10 @@ class Written(NamedTuple):
 
 
 @without_collections()
-def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> Written:
+def write(state: ReplicatedState, effects: TableEffects, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> Written:
     """Take a snapshot. Loaded groups that a verdict in ``omit`` blames get no data, and their code is not run."""
     table = state.objects
-    draft = _Draft(table, host, omit)
+    draft = _Draft(table, effects, omit)
     try:
         # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add``
         # collects the codes that the groups use, and ``stored`` collects their interfaces.
@@ -149,17 +149,17 @@ def write(state: ReplicatedState, host: Host, extra: bytes = b"", omit: Sequence
     return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
 
 
-def copy_of(group: Group, table: ObjectTable, host: Host) -> Group:
+def copy_of(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
     """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
-    draft = _Draft(table, host, ())
+    draft = _Draft(table, effects, ())
     draft.add(group)
     library = Library(draft.codes(group.codes))
     return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
 
 
-def exported(groups: Sequence[Group], table: ObjectTable, host: Host) -> bytes:
+def exported(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
     """Return frozen groups with their code as bytes, for ``imported``."""
-    draft = _Draft(table, host, ())
+    draft = _Draft(table, effects, ())
     for group in groups:
         draft.add(group)
     codes = draft.codes(dict.fromkeys(code for group in groups for code in group.codes))
@@ -200,9 +200,9 @@ def _renumbered(new_ids: dict[int, int], target: TargetKey) -> TargetKey:
 class _Draft:
     """A snapshot that is being written."""
 
-    def __init__(self, table: ObjectTable, host: Host, omit: Sequence[Verdict]) -> None:
+    def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[Verdict]) -> None:
         self._table = table
-        self._writer = Writer(table.library, host)
+        self._writer = Writer(table.library, effects)
         #: For each group: (index, target) by the identity of the target.
         self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
         self._frozen: dict[Group, Frozen] = {}
@@ -303,7 +303,7 @@ class _Draft:
 
 
 @without_collections()
-def read(data: bytes | ChunkedBytes, ensemble: str, host: Host) -> ReplicatedState:
+def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> ReplicatedState:
     """Return the state in a snapshot, with all groups still pickled. Raises SnapshotUnusable."""
     chunks = ChunkedBytes.of(data)
     head, at = split_header(chunks)
@@ -315,7 +315,7 @@ def read(data: bytes | ChunkedBytes, ensemble: str, host: Host) -> ReplicatedSta
     except (struct.error, ValueError) as error:  # ValueError: also msgspec's errors.
         raise SnapshotUnusable(f"The snapshot of slot {head.next_slot} is damaged: {error}") from error
     at += _CORE_LENGTH.size + size
-    table = ObjectTable(ensemble, host, Library(core.codes))
+    table = ObjectTable(ensemble, effects, Library(core.codes))
     records: list[Record] = []
     for stored in core.groups:
         group = _group(stored, chunks.section(at, stored.size_bytes), core.interfaces, table.library)
@@ -347,13 +347,13 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
 
 
 @without_collections()
-def load(state: ReplicatedState, host: Host, skip: Collection[int]) -> None:
+def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -> None:
     """Unpickle the groups that are not frozen.
 
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
     """
     table = state.objects
-    reader, skipped = Reader(table.library, host), frozenset(skip)
+    reader, skipped = Reader(table.library, effects), frozenset(skip)
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
     crashed = "the last attempt to load it crashed or did not end"
     failures = {group: crashed for group in groups if not skipped.isdisjoint(group.objects)}

@@ -28,7 +28,7 @@ from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
-from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
 from concoord_ray.roles.participant import Participant, ParticipantOwner, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
@@ -46,13 +46,13 @@ _JOURNAL_INTERVAL_S = 0.25
 class AcceptorRole(ParticipantOwner):
     """One acceptor of one ensemble."""
 
-    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
-        self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, host)
+    def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
         #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
         self._lacks_manifest = isinstance(self._data, DurableStorage) and not _is_current(self._data.manifest, boot)
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)
         self.participant = Participant(
-            boot, host, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
+            boot, process, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
         )
         self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
         self._discovery = discovery
@@ -346,14 +346,14 @@ def _is_current(manifest: Manifest | None, boot: Boot) -> bool:
     return manifest is not None and manifest == manifest_of(boot, manifest.view)
 
 
-def _open_journal(boot: Boot, host: HostInfo) -> Journal:
+def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
     limits = Limits(_TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
 
     def opened(directory: Path) -> Journal:
         # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
-        return Journal(directory, host.shared_memory, limits, incarnation=secrets.randbits(63))
+        return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
-    return open_furthest(boot.data_directory(host.scratch), opened)
+    return open_furthest(boot.data_directory(process.scratch), opened)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:

@@ -27,7 +27,7 @@ from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.segments import Segment
-from concoord_ray.roles.directory import ArchiveReport, Boot, HostInfo, MemberReport, Moved
+from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
@@ -65,7 +65,7 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, participant: Participant, service: Service, host: HostInfo) -> None:
+    def __init__(self, participant: Participant, service: Service, process: ProcessInfo) -> None:
         boot = participant.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
@@ -80,7 +80,7 @@ class Archiver:
         #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
         #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
         self._saved_to = ""
-        self._host, self._refuge = host.host, Path(boot.config.storage or Path(host.scratch).parent)
+        self._host, self._refuge = process.host, Path(boot.config.storage or Path(process.scratch).parent)
         #: The newest ``ArchiveReport.last_link`` of any leader.
         self._reported_link = b""
         #: When the archive was last known to lack nothing.

@@ -61,12 +61,12 @@ class Boot(msgspec.Struct, frozen=True):
             folder = directory_of(self.config.storage, self.name, self.history or self.ensemble)
             return folder / f"{self.role}-{self.index}"
         if not scratch:
-            raise ValueError(f"{self!r} has no directory for its data: give storage=, or HostInfo.scratch.")
+            raise ValueError(f"{self!r} has no directory for its data: give storage=, or ProcessInfo.scratch.")
         return Path(scratch, f"{self.name}-{self.run_id}", f"{self.role}-{self.index}")
 
 
-class HostInfo(msgspec.Struct, frozen=True):
-    """The host and process of a role."""
+class ProcessInfo(msgspec.Struct, frozen=True):
+    """The process in which a role runs, and its node."""
 
     host: str
     node_id: str

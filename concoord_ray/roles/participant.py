@@ -35,9 +35,9 @@ from concoord_ray.roles.directory import (
     Directory,
     DirectoryCache,
     Discovery,
-    HostInfo,
     MemberReport,
     MembersChanged,
+    ProcessInfo,
     Report,
 )
 from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
@@ -155,14 +155,14 @@ class Participant(LinksOwner):
     def __init__(
         self,
         boot: Boot,
-        host: HostInfo | None,
+        process: ProcessInfo | None,
         discovery: Discovery,
         owner: ParticipantOwner,
         *,
         tick_interval_s: float | None = None,
         incarnation: int | None = None,
     ) -> None:
-        """Create a participant. Clients pass no ``host``, and then neither listen nor report to the registries.
+        """Create a participant. Clients pass no ``process``, and then neither listen nor report to the registries.
 
         ``owner.tick`` is called only if ``tick_interval_s`` is given.
 
@@ -172,7 +172,7 @@ class Participant(LinksOwner):
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
         self._last_push = 0.0, Directory(())
-        self._host = host
+        self._process = process
         self._discovery = discovery
         self._owner = owner
         #: Runs everything that the loop calls.
@@ -212,8 +212,8 @@ class Participant(LinksOwner):
 
     async def start(self) -> None:
         """Start to listen, to find the registries, and to tick."""
-        if self._host is not None:
-            self._address = await self.links.listen(self._host.host)
+        if self._process is not None:
+            self._address = await self.links.listen(self._process.host)
         self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
         if self._tick_interval_s is not None:
             self._set_ticker(self._tick_interval_s)
@@ -263,9 +263,9 @@ class Participant(LinksOwner):
 
     def own_report(self) -> MemberReport:
         """Return this member's current report."""
-        if self._address is None or self._host is None:
+        if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        return self._owner.report(MemberReport(self.me, self._address, self._host.node_id, self._host.pid))
+        return self._owner.report(MemberReport(self.me, self._address, self._process.node_id, self._process.pid))
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
@@ -297,7 +297,7 @@ class Participant(LinksOwner):
 
     def tell_registries(self) -> None:
         """Report to all registries now."""
-        if self._host is None:
+        if self._process is None:
             return
         report = encode(
             Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=()))
@@ -385,7 +385,7 @@ class Participant(LinksOwner):
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
             if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
                 await self._look_for_registries(own)
-                if self._host is None:
+                if self._process is None:
                     self._ask_replicas()
             await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
 

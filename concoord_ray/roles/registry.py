@@ -17,7 +17,7 @@ import time
 from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport, Report
+from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
 from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
@@ -34,8 +34,8 @@ _ASK_INTERVAL_S = 5.0
 class RegistryRole(ParticipantOwner):
     """One registry of one ensemble. It knows only what it was told over connections that are still open."""
 
-    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
-        self.participant = Participant(boot, host, discovery, self)
+    def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        self.participant = Participant(boot, process, discovery, self)
         self._discovery = discovery
         self._members: dict[tuple[Role, int], MemberReport] = {}
         self._heard_at_s: dict[tuple[Role, int], float] = {}

@@ -40,7 +40,7 @@ from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, 
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.archiver import Archiver
-from concoord_ray.roles.directory import Boot, Directory, Discovery, HostInfo, MemberReport
+from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
@@ -77,11 +77,11 @@ _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 class ReplicaRole(ParticipantOwner):
     """One replica of one ensemble."""
 
-    def __init__(self, boot: Boot, host: HostInfo, discovery: Discovery) -> None:
-        self.participant = Participant(boot, host, discovery, self, tick_interval_s=TICK_INTERVAL_S)
-        self._config, self._host = boot.config, host
+    def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
+        self.participant = Participant(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
+        self._config, self._process = boot.config, process
         self._discovery = discovery
-        self._monitor = ReplicaMonitor(boot, is_restarted=host.is_restarted)
+        self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
         self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
         self._replies = Replies(self.participant.links, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
@@ -115,12 +115,12 @@ class ReplicaRole(ParticipantOwner):
         self._has_loaded = asyncio.Event()
         #: For ``HandingOver`` before the first view: see ``expect_seed``.
         self._progress_at_s: float | None = None
-        #: Set when a client or a gateway connects before the first view. A host sends them here after its release.
+        #: Set when a client or a gateway connects before the first view. The owner sends them here after its release.
         self.is_called = asyncio.Event()
         self._has_view = False
         #: Pending calls of ``snapshot``: the slot that the snapshot must have reached, and the future for the result.
         self._snapshot_requests: list[tuple[int, asyncio.Future[ChunkedBytes]]] = []
-        self._snapshot_store = SnapshotStore(boot, host, self.participant.fail_stop)
+        self._snapshot_store = SnapshotStore(boot, process, self.participant.fail_stop)
 
     async def start(self) -> None:
         """Start the executor and start listening. The replica joins consensus once the first view is known.
@@ -238,7 +238,7 @@ class ReplicaRole(ParticipantOwner):
         replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
         self._service = Service(replica, config, now_s, os.urandom, self.participant.boot.generation)
         if config.archive:
-            self._archiver = Archiver(self.participant, self._service, self._host)
+            self._archiver = Archiver(self.participant, self._service, self._process)
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
@@ -629,11 +629,11 @@ class SnapshotStore:
     stalled, the status has a warning, and a snapshot is written when that is possible again. See ``durable_slot``.
     """
 
-    def __init__(self, boot: Boot, host: HostInfo, fail_stop: FailStop) -> None:
+    def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
         def opened(directory: Path) -> SnapshotFiles | ScratchSnapshots:
             return (SnapshotFiles if boot.config.storage else ScratchSnapshots)(directory, ensemble=boot.ensemble)
 
-        self._files = open_furthest(boot.data_directory(host.scratch), opened)
+        self._files = open_furthest(boot.data_directory(process.scratch), opened)
         self._check_interval_s = boot.config.disk_retry_s
         self._checked_at_s = self._ticked_at_s = self._was_sound_at_s = time.monotonic()
         self.schedule = SnapshotSchedule(boot.config)

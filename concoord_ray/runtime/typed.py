@@ -42,7 +42,7 @@ class Options(TypedDict, total=False):
     get_if_exists: bool
     #: "detached" keeps even an object without a name until it is deleted.
     lifetime: Literal["detached", "non_detached"] | None
-    #: The name of the ensemble that hosts the object.
+    #: The name of the ensemble that keeps the object.
     ensemble: str | None
 
 

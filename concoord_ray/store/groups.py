@@ -292,7 +292,7 @@ class InboundReferences(NamedTuple):
         return ended
 
 
-class Host(Effects, Protocol):
+class TableEffects(Effects, Protocol):
     """The interface through which ``ObjectTable`` uses the state machine."""
 
     @property

@@ -70,7 +70,7 @@ from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, 
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Reader, Writer
-from concoord_ray.store.groups import FIRST_SEARCH, Deleted, Group, Host, Record
+from concoord_ray.store.groups import FIRST_SEARCH, Deleted, Group, Record, TableEffects
 from concoord_ray.store.sessions import Answer, Session, new_answer
 from concoord_ray.store.upgrade import align, upgrade
 from concoord_ray.store.uses import shown, use
@@ -102,14 +102,14 @@ _SHOWN: dict[str, Callable[[Any], str]] = {"__repr__": repr, "__str__": str}
 class ObjectTable:
     """Objects by id and by name, their groups, and their code."""
 
-    def __init__(self, ensemble: str, host: Host, library: Library | None = None) -> None:
+    def __init__(self, ensemble: str, effects: TableEffects, library: Library | None = None) -> None:
         self.library = library or Library()
         #: The id of the next object.
         self.next_id = 1
         #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
         self.pinned: Collection[int] = ()
         self._ensemble = ensemble
-        self._effects = host
+        self._effects = effects
         #: Objects in which guarded calls wait.
         self._waiting: dict[int, None] = {}
         self._objects: dict[int, Record] = {}
@@ -305,8 +305,8 @@ class ObjectTable:
 
     def upgrade(self, context: CallContext, records: Sequence[Record], command: Upgrade) -> Answer | None:
         """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
-        host = self._effects
-        error: Answer | None = run(context, upgrade, (records, command, self.library, host, host.inbound))
+        effects = self._effects
+        error: Answer | None = run(context, upgrade, (records, command, self.library, effects, effects.inbound))
         for record in records if error is None else ():
             record.guards.regroup(partial(_sees_arguments, record))
         return error

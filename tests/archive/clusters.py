@@ -306,7 +306,7 @@ def check_is_settled(world: World) -> None:
     for place, _ in places if owners else ():
         owner = owners[0].run
         assert owner is not None
-        follows = place.host and place.host.run_id == owner.run_id and place.run
+        follows = place.remote_owner and place.remote_owner.run_id == owner.run_id and place.run
         check(place is owners[0] or (follows and follows.secret_id == owner.secret_id), "S8: a cluster calls nobody")
 
 

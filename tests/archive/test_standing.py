@@ -11,7 +11,18 @@ import pytest
 
 from concoord_ray.archive import standing
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
-from concoord_ray.archive.standing import End, HostRun, Place, Reason, Release, Standing, Wait, Wish, Writing, next_step
+from concoord_ray.archive.standing import (
+    End,
+    Place,
+    Reason,
+    Release,
+    RemoteOwner,
+    Standing,
+    Wait,
+    Wish,
+    Writing,
+    next_step,
+)
 from tests.archive.clusters import Breach, search
 
 STAND_BY, CALL = Wish.STAND_BY, Wish.CALL
@@ -90,4 +101,4 @@ def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None
 
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
     seen: Any = SimpleNamespace(holds_here=False)
-    assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, host=HostRun("green", ())), seen) == End()
+    assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, remote_owner=RemoteOwner("green", ())), seen) == End()

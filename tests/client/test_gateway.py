@@ -18,7 +18,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_plain
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, gateway_index
+from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
 from tests.client.test_tracker import Process, acquire
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
@@ -33,7 +33,7 @@ FIVE = Result(PLAIN, encode_plain(5))
 
 def gateway(*clients: Member, meant_for: str = "here") -> GatewayRole:
     about = msgspec.structs.replace(boot(Role.GATEWAY), index=gateway_index(meant_for))
-    made = GatewayRole(about, HostInfo("127.0.0.1", "here", 1), NoDiscovery())
+    made = GatewayRole(about, ProcessInfo("127.0.0.1", "here", 1), NoDiscovery())
     for client in clients:
         made.connected(client)
     return made

@@ -15,7 +15,7 @@ from concoord_ray.client.gateway import GatewayRole, Watches, start_time
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ExpireSession, Outcome, decode_command, encode_plain
 from concoord_ray.protocol.messages import KeepAlive, Leading, NotLeader, Reply, Request
-from concoord_ray.roles.directory import HostInfo
+from concoord_ray.roles.directory import ProcessInfo
 from concoord_ray.roles.wire import WatchProcess
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
@@ -86,7 +86,7 @@ def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(
     child: subprocess.Popen[bytes], sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        gateway = GatewayRole(boot(Role.GATEWAY), HostInfo("127.0.0.1", "node", 1), NoDiscovery())
+        gateway = GatewayRole(boot(Role.GATEWAY), ProcessInfo("127.0.0.1", "node", 1), NoDiscovery())
         gateway.connected(LEADER)
         gateway.receive(LEADER, [Leading()])
         gateway.connected(Member(Role.CLIENT, 0, 99))

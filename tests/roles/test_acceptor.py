@@ -12,11 +12,11 @@ from concoord_ray.disk.durable import DurableStorage, read_votes
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole, manifest_of
-from concoord_ray.roles.directory import Boot, HostInfo
+from concoord_ray.roles.directory import Boot, ProcessInfo
 from concoord_ray.roles.wire import decode
 from tests.support.roles import LEADER, boot
 
-PLACE = HostInfo("127.0.0.1", "a node", 1)
+PLACE = ProcessInfo("127.0.0.1", "a node", 1)
 PATIENCE_S = 20.0
 
 

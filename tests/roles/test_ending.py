@@ -17,15 +17,15 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.messages import Leading
 from concoord_ray.roles import participant as nodes
-from concoord_ray.roles.directory import Directory, HostInfo, MemberReport, Report
+from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo, Report
 from concoord_ray.roles.participant import FailStop, Participant
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
-from tests.support.roles import LEADER, NoDiscovery, Sent, boot, host
+from tests.support.roles import LEADER, NoDiscovery, Sent, boot, process_info
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
-HERE = HostInfo("127.0.0.1", "a node", 1)
+HERE = ProcessInfo("127.0.0.1", "a node", 1)
 PEER = Member(Role.ACCEPTOR, 0, 7)
 PATIENCE_S = 10.0
 
@@ -175,7 +175,7 @@ def test_a_broken_replica_ends_its_process_though_closing_its_links_fails(
     ends: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
-        role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), host(), NoDiscovery())
+        role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), process_info(), NoDiscovery())
         monkeypatch.setattr(role.participant.links, "close", fail)
         role.broken(StorageFailed("no space"))
         assert ends == []

@@ -12,7 +12,7 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from tests.support.roles import NoDiscovery, boot, host
+from tests.support.roles import NoDiscovery, boot, process_info
 
 PATIENCE_S = 10.0
 
@@ -43,7 +43,7 @@ def test_a_stopped_member_ends_its_process_if_it_is_not_killed(
         monkeypatch.setattr(actors, "exit_broken", end)
         monkeypatch.setattr(actors, "_KILLED_WITHIN_S", 0.25)
         actor = object.__new__(RoleActor)
-        actor._role = of(boot(role), host(), Silent())
+        actor._role = of(boot(role), process_info(), Silent())
         await actor._role.start()
         await actor.stop()
         assert not ended

@@ -14,13 +14,13 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import participant
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import Directory, HostInfo, MemberReport
+from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo
 from concoord_ray.roles.participant import Participant
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
-from tests.support.roles import boot, host
+from tests.support.roles import boot, process_info
 
-PLACE = HostInfo("127.0.0.1", "a node", 1)
+PLACE = ProcessInfo("127.0.0.1", "a node", 1)
 SILENT_AFTER_S = 0.3
 FORGET_AFTER_S = 1.0
 PATIENCE_S = 20.0
@@ -76,7 +76,7 @@ async def a_registry(ray: Ray) -> RegistryRole:
 
 
 async def an_acceptor(ray: Ray) -> AcceptorRole:
-    started = AcceptorRole(boot(Role.ACCEPTOR), host(), ray)
+    started = AcceptorRole(boot(Role.ACCEPTOR), process_info(), ray)
     await started.start()
     return started
 

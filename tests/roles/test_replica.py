@@ -21,7 +21,7 @@ from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
 from concoord_ray.serving.service import Service
-from tests.support.roles import ENSEMBLE, NoDiscovery, boot, host
+from tests.support.roles import ENSEMBLE, NoDiscovery, boot, process_info
 
 CLIENT = Member(Role.CLIENT, 0, 5)
 ACCEPTORS = tuple(Member(Role.ACCEPTOR, index, index + 10) for index in range(3))
@@ -64,7 +64,7 @@ class FakeSupervisor:
 
 def replica() -> Any:
     """Return a replica with a view and without connections."""
-    role: Any = ReplicaRole(boot(Role.REPLICA), host(), NoDiscovery())
+    role: Any = ReplicaRole(boot(Role.REPLICA), process_info(), NoDiscovery())
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.participant.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)

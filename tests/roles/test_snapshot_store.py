@@ -17,7 +17,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.replica import SnapshotStore
 from concoord_ray.serving.transfer import Snapshot
-from tests.support.roles import boot, host
+from tests.support.roles import boot, process_info
 
 PATIENCE_S = 10.0
 
@@ -28,7 +28,9 @@ class Disk:
     def __init__(self, directory: Path) -> None:
         self.faults: list[BaseException] = []
         self.kept: list[int] = []
-        self.store = SnapshotStore(boot(Role.REPLICA, storage=str(directory)), host(), FailStop(self.faults.append))
+        self.store = SnapshotStore(
+            boot(Role.REPLICA, storage=str(directory)), process_info(), FailStop(self.faults.append)
+        )
         self.works = threading.Event()
         self.works.set()
         files = self.store._files

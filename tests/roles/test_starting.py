@@ -14,13 +14,13 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import HostInfo
+from concoord_ray.roles.directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
 from tests.support.roles import boot
 
 #: An address that no machine has.
-NOWHERE = HostInfo("203.0.113.1", "a node", 1)
-HERE = HostInfo("127.0.0.1", "a node", 1)
+NOWHERE = ProcessInfo("203.0.113.1", "a node", 1)
+HERE = ProcessInfo("127.0.0.1", "a node", 1)
 
 
 class Nobody:

@@ -1,4 +1,4 @@
-"""A simulated process: it runs, is stopped like by SIGSTOP, or is dead.
+"""A simulated host, with one process at a time: it runs, is stopped like by SIGSTOP, or is dead.
 
 Every event of a process goes through ``dispatch``: a running host handles it at once, a paused one later and in order,
 a dead one never. A restarted host has another ``run_id``, and gets no events of its earlier lives.
@@ -25,7 +25,7 @@ class Crashed(BaseException):
 
 
 class Host:
-    """One process that can be paused, crashed and restarted, with its own clock."""
+    """A host of the simulated network, with its own clock. Its process can be paused, crashed and restarted."""
 
     def __init__(self, scheduler: Scheduler, trace: Trace, name: str, drift_ppm: int = 0) -> None:
         self.scheduler = scheduler

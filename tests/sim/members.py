@@ -43,7 +43,7 @@ from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import Boot, HostInfo
+from concoord_ray.roles.directory import Boot, ProcessInfo
 from concoord_ray.roles.executor_link import ExecutorLink
 from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
@@ -442,7 +442,7 @@ WATCHED: dict[Any, Any] = {
 ENSEMBLE = "sim"
 
 AnyRole = AcceptorRole | ReplicaRole | RegistryRole | GatewayRole
-_ROLES: dict[Role, Callable[[Boot, HostInfo, Any], AnyRole]] = {
+_ROLES: dict[Role, Callable[[Boot, ProcessInfo, Any], AnyRole]] = {
     Role.ACCEPTOR: AcceptorRole,
     Role.REPLICA: ReplicaRole,
     Role.REGISTRY: RegistryRole,
@@ -495,7 +495,7 @@ class Life:
         self.host = process.host
         self.role: Any = None
         self.begun = asyncio.Event()
-        place = HostInfo(self.host.name, self.host.name, self.host.run_id, is_restarted, str(scratch))
+        place = ProcessInfo(self.host.name, self.host.name, self.host.run_id, is_restarted, str(scratch))
         make = _ROLES[process.member.role]
         process.spawn(self._begin(lambda: make(boot_of(process.member, config), place, Discovery(ray)), config))
 

@@ -26,7 +26,7 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.archiver import run_info
-from concoord_ray.roles.directory import Boot, Directory, HostInfo
+from concoord_ray.roles.directory import Boot, Directory, ProcessInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from tests.machine.log import creation
@@ -107,7 +107,7 @@ class Members:
         """Start a member, also in the place of one that was stopped."""
 
         async def begin() -> None:
-            place = HostInfo("127.0.0.1", "a node", os.getpid(), scratch=self.scratch.name)
+            place = ProcessInfo("127.0.0.1", "a node", os.getpid(), scratch=self.scratch.name)
             made = self.roles[role, index] = _ROLES[role](self.boot(role, index), place, self)
             await made.start()
 

@@ -15,7 +15,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.messages import Burst
 from concoord_ray.roles import participant
-from concoord_ray.roles.directory import Boot, HostInfo
+from concoord_ray.roles.directory import Boot, ProcessInfo
 from concoord_ray.roles.participant import Participant
 from concoord_ray.roles.wire import WireMessage
 from tests.support.tuning import TunedConfig
@@ -41,9 +41,9 @@ def boot(role: Role, **settings: Any) -> Boot:
     return Boot("here", ENSEMBLE, b"s" * 32, TunedConfig(**settings), role, 0, "concoord")
 
 
-def host() -> HostInfo:
+def process_info() -> ProcessInfo:
     """Return a node on this machine, with an empty directory for its members' data."""
-    return HostInfo("127.0.0.1", "a node", os.getpid(), scratch=tempfile.mkdtemp(dir=_nodes().name))
+    return ProcessInfo("127.0.0.1", "a node", os.getpid(), scratch=tempfile.mkdtemp(dir=_nodes().name))
 
 
 @functools.cache

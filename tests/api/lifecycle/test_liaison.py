@@ -25,7 +25,7 @@ from tests.api.lifecycle.conftest import Cluster
 
 #: An owner that counts as silent at once, and whose clock was far ahead.
 GENERATION = 4_000_000_000
-HOST = RunInfo("host", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
+OTHER_OWNER = RunInfo("other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
 
 
 class Death(BaseException):
@@ -68,7 +68,7 @@ def work(plan: Plan) -> Run | None:
 def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_its_restart(
     cluster: Cluster, config: Config, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    chain, guest, claim = written_by(config, HOST), guest_with(config), Chain.claim
+    chain, guest, claim = written_by(config, OTHER_OWNER), guest_with(config), Chain.claim
 
     def claim_and_tell(*args: Any, **kwargs: Any) -> bool:
         is_owner = claim(*args, **kwargs)
@@ -82,7 +82,7 @@ def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_it
     run, last = work(guest), chain.end().link
     assert run is not None
     assert (run.standing, run.plan.run_id, last.number) == (Standing.OWNER, last.owner.run_id, 2)
-    assert run.plan.ensemble != HOST.ensemble
+    assert run.plan.ensemble != OTHER_OWNER.ensemble
     assert run.plan.generation > GENERATION
 
 
@@ -95,7 +95,7 @@ def test_a_liaison_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cl
 
 
 def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
-    written_by(config, HOST)
+    written_by(config, OTHER_OWNER)
     monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: True)
     run = work(guest_with(config))
     assert run is not None
@@ -108,7 +108,7 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
 def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
     config: Config, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, other: Any, text: str
 ) -> None:
-    written_by(config, replace(HOST, **other))
+    written_by(config, replace(OTHER_OWNER, **other))
     monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
     with pytest.raises(concoord.ConfigurationError, match=f"with {text}.*concoord.take_over"):
         concoord.init(archive=config.archive)
@@ -119,7 +119,7 @@ def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
 def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written_by(config, HOST)
+    written_by(config, OTHER_OWNER)
     arguments: Any = "default", replace(config, storage="/disks"), {}, Wish.STAND_BY, math.inf
     monkeypatch.setattr(lookout, "find_data", lambda *_: None)
     monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION, ("archived",)))
