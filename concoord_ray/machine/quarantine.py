@@ -9,7 +9,7 @@ A verdict takes effect just before the entry at fault. It has the mildest of the
 A fault may also appear when the log is *replayed*, for example after a library has changed. The calls that this fault
 stops were answered long ago, and must not be lost. These **kept calls** are stored in an **incident**: a snapshot from
 before the first fault, and the log up to the last slot that may have been answered. Resuming an object replays that log
-in a scratch state machine, with the timers, sessions and cancellations of that time, and copies the object from there.
+in a temporary state machine, with the timers, sessions and cancellations of that time, and copies the object from there.
 Upgrading the object does the same, with the new class from the slot of the fault on.
 """
 
@@ -80,7 +80,7 @@ class CannotExecute(Exception):
         self.fault = fault
 
 
-class Scratch(Protocol):
+class TemporaryMachine(Protocol):
     """A temporary state machine that replays a stored part of the log (an ``Incident``) when an object is resumed."""
 
     calls: Calls
@@ -95,10 +95,10 @@ class Scratch(Protocol):
 class Quarantines:
     """Quarantines the objects of one state machine, and resumes them."""
 
-    def __init__(self, calls: Calls, new_scratch: Callable[[bytes, Collection[int]], Scratch]) -> None:
-        """``new_scratch`` restores a snapshot in a new state machine, without loading the given objects."""
+    def __init__(self, calls: Calls, new_temporary: Callable[[bytes, Collection[int]], TemporaryMachine]) -> None:
+        """``new_temporary`` restores a snapshot in a new state machine, without loading the given objects."""
         self._calls = calls
-        self._new_scratch = new_scratch
+        self._new_temporary = new_temporary
         #: ``enforce`` sets these for the next entry. ``_refusal`` is the entry's answer if a verdict refuses the entry.
         #: ``_creation_at_fault`` is the verdict if it blames an object that the entry is about to create.
         self._refusal: Answer | None = None
@@ -449,19 +449,19 @@ class Quarantines:
             elif others := tuple(each for each in verdict.objects if each not in component):
                 verdicts.append(replace(verdict, objects=others))
         unreadable = {each for each, case in self._state.cases.items() if case.verdict.kind is FaultKind.UNPICKLING}
-        scratch = self._new_scratch(incident.snapshot, unreadable - component.keys())
-        replayed = scratch.calls.state
+        temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
+        replayed = temporary.calls.state
         replayed.objects.pinned = component
         for each in replayed.unreadable.keys() - component.keys():
-            freeze(scratch.calls, each, refuse(_KEPT))
+            freeze(temporary.calls, each, refuse(_KEPT))
         batches = incident.batches
         to_replay: Iterable[Batch] = batches
         if upgrade is not None:
             own = (each for each in incident.verdicts if object_id in each.objects and each not in verdicts)
-            to_replay = _with_upgrade(scratch.calls, batches, upgrade, next(own, component[object_id].verdict))
+            to_replay = _with_upgrade(temporary.calls, batches, upgrade, next(own, component[object_id].verdict))
         for index, batch in enumerate(to_replay):
-            scratch.apply_batch(replayed.next_slot, batch, verdicts)
-            for fault in scratch.take_applied().raised:
+            temporary.apply_batch(replayed.next_slot, batch, verdicts)
+            for fault in temporary.take_applied().raised:
                 if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
                     raise CannotExecute(fault)
         existing = set(filter(self._objects.info, component))
@@ -470,8 +470,8 @@ class Quarantines:
         ):
             info = self._objects.info(each)
             assert info is not None
-            freeze(scratch.calls, each, refuse(_error(info, component[each].verdict, len(component) - 1)))
-            adopt(self._calls, scratch.calls, each)
+            freeze(temporary.calls, each, refuse(_error(info, component[each].verdict, len(component) - 1)))
+            adopt(self._calls, temporary.calls, each)
 
 
 class _UpgradeRaised(Exception):
@@ -481,8 +481,8 @@ class _UpgradeRaised(Exception):
         self.answer = answer
 
 
-def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: Verdict) -> Iterator[Batch]:
-    """Yield the batches to replay, and apply ``upgrade`` in ``scratch`` between two of them.
+def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: Verdict) -> Iterator[Batch]:
+    """Yield the batches to replay, and apply ``upgrade`` in ``temporary`` between two of them.
 
     The upgrade comes just before the slot of ``fault``. If the object does not exist by then, the upgrade comes as soon
     as it does.
@@ -491,7 +491,7 @@ def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fa
     ``Create`` or an ``Upgrade``, its class is added to the object's ``history``, so that a replayed upgrade to the
     faulty class does nothing.
     """
-    state, remaining = scratch.state, iter(batches)
+    state, remaining = temporary.state, iter(batches)
     objects, faulty = state.objects, None
     for batch in remaining:
         entries = list(batch.entries)
@@ -510,7 +510,7 @@ def _with_upgrade(scratch: Calls, batches: Sequence[Batch], upgrade: Upgrade, fa
         raise ValueError("its constructor has failed")
     # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
     records = [each for each in objects.with_keyed(upgrade.object_id) if each is record or each.group.frozen is None]
-    if (error := objects.upgrade(scratch.own_context(), records, upgrade)) is not None:
+    if (error := objects.upgrade(temporary.own_context(), records, upgrade)) is not None:
         raise _UpgradeRaised(error)
     if isinstance(faulty, (Create, Upgrade)):
         record.history += ((faulty.about.class_id, ""),)

@@ -117,7 +117,7 @@ class StateMachine:
         """
         self._config = config = config or Config()
         self.calls = calls = Calls(ensemble, config, on_user_code)
-        self._quarantines = quarantines = Quarantines(calls, self._scratch)
+        self._quarantines = quarantines = Quarantines(calls, self._temporary)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._families = Families(calls, quarantines, lifecycle)
         self._keyed_calls = KeyedCalls(calls, config, self._finish)
@@ -587,14 +587,14 @@ class StateMachine:
         clocks = None if ensemble == self.state.ensemble else Clocks(calls.time_ns, calls.expiry_time_ns)
         return Reinstate(name, info.object_id, snapshot.exported(list(groups), self.objects, calls), clocks)
 
-    def _scratch(self, data: bytes, skip: Collection[int]) -> StateMachine:
+    def _temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""
-        scratch = StateMachine(header(data).ensemble, self._config, on_user_code=self.calls.on_user_code)
-        # The scratch machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed on
+        temporary = StateMachine(header(data).ensemble, self._config, on_user_code=self.calls.on_user_code)
+        # The temporary machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed on
         # the entry that the real state machine is executing.
-        scratch.calls.marker = Marker()
-        scratch.restore(data, skip)
-        return scratch
+        temporary.calls.marker = Marker()
+        temporary.restore(data, skip)
+        return temporary
 
 
 def _refuse_other(_session: Session, _seq: int, command: Command) -> Answer:

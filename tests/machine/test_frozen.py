@@ -217,8 +217,8 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
     log = FreezingLog()
     client, other = log.open(), log.open()
     table = client.create(Map)
-    scratch = StateMachine("here")
-    scratch.restore(log.machines[0].snapshot())
+    temporary = StateMachine("here")
+    temporary.restore(log.machines[0].snapshot())
     create, account = creation(load(FIRST).Account, name="a"), table + 1
     commands: tuple[Any, ...] = (
         create,
@@ -226,17 +226,17 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
         calling(account, "acquire"),
         calling(account, "meet", Handle(table)),
     )
-    scratch.apply_batch(scratch.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
-    freezing.freeze(scratch.calls, account, ANSWER)
+    temporary.apply_batch(temporary.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
+    freezing.freeze(temporary.calls, account, ANSWER)
     for machine in log.machines:
         assert machine.objects.reserve(create) == account
         freezing.freeze(machine.calls, account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            freezing.adopt(machine.calls, scratch.calls, account)
+            freezing.adopt(machine.calls, temporary.calls, account)
         freezing.freeze(machine.calls, table, ANSWER)
     log.restore()
     for machine in log.machines:
-        freezing.adopt(machine.calls, scratch.calls, account)
+        freezing.adopt(machine.calls, temporary.calls, account)
     log.thaw(table)
     assert client.call(account, "add") == 2
     other.park(account, "acquire")
