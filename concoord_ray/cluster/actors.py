@@ -368,9 +368,9 @@ class RoleActor:
         from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
-        from concoord_ray.roles.precedence import claim_precedence  # noqa: PLC0415
+        from concoord_ray.roles.precedence import take_precedence  # noqa: PLC0415
 
-        claim_precedence()
+        take_precedence()
         CONSOLE.take_over()
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)

@@ -60,7 +60,7 @@ from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import EventKind, log_event
-from concoord_ray.roles.precedence import claim_precedence
+from concoord_ray.roles.precedence import take_precedence
 
 logger = logging.getLogger(__name__)
 
@@ -436,12 +436,12 @@ class Liaison:
     def _claim(self, run: Run, after_link: int, last: ChainLink | None, until_s: float) -> None:
         assert run.place is not None
         plan, chain, saved = run.plan, self._lookout.chain, self._saved
-        is_claimed = last is not None and last.owner.run_id == plan.run_id
-        previous = chain.read(after_link) if is_claimed and after_link else last
+        is_locked_here = last is not None and last.owner.run_id == plan.run_id
+        previous = chain.read(after_link) if is_locked_here and after_link else last
         is_restored = previous is not None and run.place.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
-        claim = (lambda *_: None) if is_claimed else functools.partial(ownership.claim, plan, previous)
+        claim = (lambda *_: None) if is_locked_here else functools.partial(ownership.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
         except ownership.Overtaken as error:  # The next look shows by whom.
@@ -461,7 +461,7 @@ class LiaisonActor:
     """The Ray actor around ``Liaison``."""
 
     def __init__(self, boot: bytes) -> None:
-        claim_precedence()
+        take_precedence()
         plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"liaison of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()

@@ -328,7 +328,7 @@ def find_for_clients(plan: Plan) -> Run | None:
 
 
 def propose(run: Run, record: NameRecord) -> bool:
-    """Claim an unused ensemble name for ``run``, and return whether that succeeded.
+    """Take an unused ensemble name for ``run``, and return whether that succeeded.
 
     It fails if the name has a run already, or if ``record`` is out of date. A put can succeed and still look like a
     failure, because another process has at once stored a later value for the same run. So after a failure the record is

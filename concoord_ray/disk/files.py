@@ -183,12 +183,12 @@ class DirectoryLock:
         self._path = path = directory / LOCK_NAME
         self._descriptor = open_privately(path, os.O_RDWR | os.O_CREAT)
         try:
-            self._claim(path)
+            self._acquire(path)
         except BaseException:
             self.release()
             raise
 
-    def _claim(self, path: Path) -> None:
+    def _acquire(self, path: Path) -> None:
         try:
             # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
             # closed.
@@ -441,7 +441,7 @@ def _check_name(path: Path, header: FileHeader) -> None:
 class SnapshotFiles:
     """The snapshot files of one replica, in a directory that this object locks.
 
-    One thread at a time may write snapshots. Another thread may check the files, and call ``claim_again``.
+    One thread at a time may write snapshots. Another thread may check the files, and call ``lock_again``.
     """
 
     def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
@@ -491,7 +491,7 @@ class SnapshotFiles:
         last = self._last
         return self._lock.is_in_place() and (last is None or os.path.exists(last) or last is not self._last)
 
-    def claim_again(self) -> None:
+    def lock_again(self) -> None:
         """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
         self._last = None
         with machine_faults(self._directory):

@@ -333,7 +333,7 @@ class _JournalFile:
         """Rewrite a file that cannot be continued. Delete it first if its space is needed."""
         with self._scratch.timed():
             self._let_go()
-            self._scratch.claim()
+            self._scratch.lock()
             try:
                 self._scratch.require_room(_size_of(state))
             except OSError:
@@ -343,7 +343,7 @@ class _JournalFile:
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
         """Replace the file by one with the state at ``position``. The old one stays until the new one is complete."""
-        self._scratch.claim()
+        self._scratch.lock()
         with _replacing(self._path) as descriptor:
             self.state_bytes = _write(descriptor, 0, _state_pieces(incarnation, position, state))
         self._let_go()
@@ -361,7 +361,7 @@ class _JournalFile:
             os.close(descriptor)
 
     def _is_in_place(self) -> bool:
-        return _is_at(os.fstat(self._descriptor), self._path) and self._scratch.is_claimed
+        return _is_at(os.fstat(self._descriptor), self._path) and self._scratch.is_locked_here
 
     def _reserve(self, offset: int) -> None:
         """Reserve space after ``offset``, but never the last of the disk. Without it, writes may still succeed."""

@@ -128,21 +128,21 @@ class ScratchDirectory:
         #: While an operation is in progress: when it began, or last made progress.
         self._busy_since_s: float | None = None
         try:
-            self.claim()
+            self.lock()
         except StorageFailed as error:
             if self._has_data():  # The error may pass, and the ensemble may need these data.
                 raise
             self.failed(error)
 
     @property
-    def is_claimed(self) -> bool:
+    def is_locked_here(self) -> bool:
         """Whether the directory is there, and this process has locked it."""
         return self._lock is not None and self._lock.is_in_place()
 
-    def claim(self) -> None:
+    def lock(self) -> None:
         """Create and lock the directory, unless this process already holds its lock. Raises ``StorageError``."""
         with machine_faults(self.path):
-            if self.is_claimed:
+            if self.is_locked_here:
                 return
             self.close()
             scratch = self.path.parents[1]
@@ -231,7 +231,7 @@ class ScratchSnapshots:
         blocks = blocks_of(file_pieces(data, ensemble=self._ensemble, slot=slot))
         try:
             with scratch.timed(), machine_faults(path):
-                scratch.claim()
+                scratch.lock()
                 replace_file(path, scratch.with_progress(blocks), is_synced=False)
                 self._delete_all_but(path)
         except StorageError as error:
@@ -268,7 +268,7 @@ class ScratchSnapshots:
     def _has_room(self, size_bytes: int) -> bool:
         """Return whether the directory can be used again, and its disk has room for so many bytes."""
         try:
-            self.scratch.claim()
+            self.scratch.lock()
             self.scratch.require_room(size_bytes)
         except (StorageError, OSError) as error:
             self.scratch.failed(error)
@@ -277,7 +277,7 @@ class ScratchSnapshots:
 
     def _newest_first(self) -> list[Path]:
         with machine_faults(self.directory):
-            return newest_first(self.directory) if self.scratch.is_claimed else []
+            return newest_first(self.directory) if self.scratch.is_locked_here else []
 
     def _delete_all_but(self, kept: Path | None) -> None:
         """Delete snapshots, and the partial files of a process that died while it wrote one."""

@@ -41,7 +41,7 @@ def no_ttl() -> RuntimeError:
 
 
 @stored("Claim", version=2)
-class Claim(NamedTuple):
+class UnreleasedGrant(NamedTuple):
     """A grant that its owner has not released yet, whether or not it has expired."""
 
     owner: Owner
@@ -75,9 +75,9 @@ class Expiries(Primitive):
         self._granter = granter
         #: The alarm of each grant by the grant's number, and the reverse.
         self._alarms: dict[int, Alarm] = {}
-        self._running: dict[Alarm, Claim] = {}
+        self._running: dict[Alarm, UnreleasedGrant] = {}
         #: The expired grants of each scope, by number.
-        self._expired: dict[Scope, dict[int, Claim]] = {}
+        self._expired: dict[Scope, dict[int, UnreleasedGrant]] = {}
 
     @property
     def is_running(self) -> bool:
@@ -92,7 +92,7 @@ class Expiries(Primitive):
     def start(self, owner: Owner, number: int, ttl_s: float) -> None:
         """Let a grant expire after ``ttl_s``."""
         alarm = self._alarms[number] = current().effects.alarm(self, ttl_s)
-        self._running[alarm] = Claim(owner, number)
+        self._running[alarm] = UnreleasedGrant(owner, number)
 
     def stop(self, number: int) -> None:
         """Turn off the alarm of a grant that has ended, if it has one."""
@@ -103,9 +103,9 @@ class Expiries(Primitive):
     def extend(self, numbers: Iterable[int], seconds: float) -> None:
         """Let those of these grants that have a ``ttl`` expire ``seconds`` from now."""
         current().effects.changing()
-        for claim in [self._running[self._alarms[each]] for each in numbers if each in self._alarms]:
-            self.stop(claim.number)
-            self.start(claim.owner, claim.number, seconds)
+        for grant in [self._running[self._alarms[each]] for each in numbers if each in self._alarms]:
+            self.stop(grant.number)
+            self.start(grant.owner, grant.number, seconds)
 
     def first_due(self, numbers: Iterable[int]) -> int | None:
         """Return the number of the grant among ``numbers`` that expires first, or None if none has a ``ttl``."""
@@ -113,84 +113,84 @@ class Expiries(Primitive):
         timed = (each for each in numbers if each in alarms) if alarms else ()
         return min(timed, key=lambda each: alarms[each].deadline_ns or 0, default=None)
 
-    def expired(self, number: int) -> Claim | None:
+    def expired(self, number: int) -> UnreleasedGrant | None:
         """Return the grant with this number if it has expired, and is still remembered."""
-        return next((claims[number] for claims in self._expired.values() if number in claims), None)
+        return next((grants[number] for grants in self._expired.values() if number in grants), None)
 
-    def late(self, owner: Owner, live: Iterable[Claim], amount: int = 1) -> list[Claim]:
+    def late(self, owner: Owner, live: Iterable[UnreleasedGrant], amount: int = 1) -> list[UnreleasedGrant]:
         """Match a release of ``amount`` by ``owner`` to grants, and return the matched grants that have expired.
 
-        The ``amount`` of each returned claim is the part of the release that was matched to it. Nothing is changed.
+        The ``amount`` of each returned grant is the part of the release that was matched to it. Nothing is changed.
         ``live`` are grants that have not expired, and must include all such grants of the owner's scope.
         """
         expired = self._expired.get(owner.scope)
         if expired is None:
             return []
-        claims = [*expired.values(), *(each for each in live if each.owner.scope == owner.scope)]
+        grants = [*expired.values(), *(each for each in live if each.owner.scope == owner.scope)]
         late = []
-        for claim in sorted(claims, key=lambda each: (each.owner != owner, -each.number)):
+        for grant in sorted(grants, key=lambda each: (each.owner != owner, -each.number)):
             if amount <= 0:
                 break
-            if claim.number in expired:
-                late.append(claim._replace(amount=min(amount, claim.amount)))
-            amount -= claim.amount
+            if grant.number in expired:
+                late.append(grant._replace(amount=min(amount, grant.amount)))
+            amount -= grant.amount
         return late
 
-    def take_late(self, owner: Owner, live: Iterable[Claim], amount: int = 1) -> int:
-        """Forget the claims that ``late`` returns for these arguments, and return their total amount."""
-        return sum(self.forget(claim.number, claim.amount) for claim in self.late(owner, live, amount))
+    def take_late(self, owner: Owner, live: Iterable[UnreleasedGrant], amount: int = 1) -> int:
+        """Forget the grants that ``late`` returns for these arguments, and return their total amount."""
+        return sum(self.forget(grant.number, grant.amount) for grant in self.late(owner, live, amount))
 
     def forget(self, number: int, amount: int | None = None) -> int:
         """Forget the expired grant ``number``: all of it by default, or only ``amount`` of it.
 
         Return the amount forgotten, which is 0 if no expired grant with this number is remembered.
         """
-        claims = next((each for each in self._expired.values() if number in each), None)
-        if claims is None:
+        grants = next((each for each in self._expired.values() if number in each), None)
+        if grants is None:
             return 0
-        effects, claim = current().effects, claims[number]
+        effects, grant = current().effects, grants[number]
         effects.changing()
-        if amount is not None and amount < claim.amount:
-            claims[number] = claim._replace(amount=claim.amount - amount)
+        if amount is not None and amount < grant.amount:
+            grants[number] = grant._replace(amount=grant.amount - amount)
             return amount
-        del claims[number]
-        if not claims:
-            del self._expired[claim.owner.scope]
-            effects.holds_no_more(claim.owner.scope, self)
-        return claim.amount
+        del grants[number]
+        if not grants:
+            del self._expired[grant.owner.scope]
+            effects.holds_no_more(grant.owner.scope, self)
+        return grant.amount
 
-    def remember(self, claim: Claim) -> None:
+    def remember(self, grant: UnreleasedGrant) -> None:
         """Record a grant that has ended, until its holder tries to release it."""
-        claims = self._expired.setdefault(claim.owner.scope, {})
-        claims[claim.number] = claim
-        if len(claims) > _MOST_EXPIRED:
-            del claims[next(iter(claims))]
-        current().effects.holds(claim.owner.scope, self)
+        grants = self._expired.setdefault(grant.owner.scope, {})
+        grants[grant.number] = grant
+        if len(grants) > _MOST_EXPIRED:
+            del grants[next(iter(grants))]
+        current().effects.holds(grant.owner.scope, self)
 
     @override
     def _rings(self, alarm: Alarm) -> None:
         owner, number, *_ = self._running[alarm]
         self.stop(number)
         if amount := self._granter._expire(owner, number):
-            self.remember(Claim(owner, number, amount))
+            self.remember(UnreleasedGrant(owner, number, amount))
 
     @override
     def _release_scope(self, scope: Scope) -> None:
         self._expired.pop(scope, None)
 
 
-def extend_callers(expiries: Expiries | None, live: Iterable[Claim], seconds: float) -> bool:
+def extend_callers(expiries: Expiries | None, live: Iterable[UnreleasedGrant], seconds: float) -> bool:
     """Extend the caller's grants among ``live``, or those of its scope if it has none, and return True.
 
     Raises GrantLost if the caller's newest grant has expired or there is none, and RuntimeError if none has a ``ttl``.
     """
     owner, seconds = current().owner, extension_s(seconds)
-    claims = [each for each in live if each.owner.scope == owner.scope]
-    if expiries is not None and expiries.late(owner, claims):
+    grants = [each for each in live if each.owner.scope == owner.scope]
+    if expiries is not None and expiries.late(owner, grants):
         raise too_late("extension", TTL_OVER)
-    if not claims:
+    if not grants:
         raise too_late("extension", "the caller's process or Ray task holds nothing here")
-    numbers = [each.number for each in claims if each.owner == owner] or [each.number for each in claims]
+    numbers = [each.number for each in grants if each.owner == owner] or [each.number for each in grants]
     if expiries is None or expiries.first_due(numbers) is None:
         raise no_ttl()
     expiries.extend(numbers, seconds)

@@ -48,7 +48,7 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
     ignoring_command,
 )
-from concoord_ray.objects.expiries import Claim, Expiries, no_ttl, too_late
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, no_ttl, too_late
 from concoord_ray.protocol.commands import FIRST_EDITION, WaitLoop
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -229,7 +229,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         normally. Raises RuntimeError if there is no such grant. If the grant was taken away already, return True
         at once, but only until the former holder calls ``release`` or ends: then the lock forgets that grant.
         """
-        if self._lost_claim(token) is not None:
+        if self._lost_grant(token) is not None:
             return True
         mine = self._holder is not None and self._holder.session == current().session
         if self._holder is None or not (mine if token is None else self._is_current(token)):
@@ -245,7 +245,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         effects.changing()
         if effects.edition > FIRST_EDITION and self._lingering is None:
             self._expiries = self._expiries or Expiries(self)
-            self._expiries.remember(Claim(self._holder, self._holders_token(), self._depth, _FORCED))
+            self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED))
         self._end_grant(taken=True)
         self._token = effects.next_token()
         self._admit()
@@ -307,7 +307,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _running_ttl(self, token: int | None) -> Expiries:
         """Return the record of the grant's ``ttl``, for an extension. Raises the errors of ``extend``."""
-        if (lost := self._lost_claim(token)) is not None:
+        if (lost := self._lost_grant(token)) is not None:
             raise too_late("extension", lost.why)
         holder = self._holder
         if holder is None or not (holder.session == current().session if token is None else self._is_current(token)):
@@ -493,20 +493,20 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Return the token that the holder got from ``acquire``."""
         return self._token if self._known_token is None else self._known_token
 
-    def _claims(self) -> Iterable[Claim]:
-        return () if self._holder is None else (Claim(self._holder, self._holders_token(), self._depth),)
+    def _live_grants(self) -> Iterable[UnreleasedGrant]:
+        return () if self._holder is None else (UnreleasedGrant(self._holder, self._holders_token(), self._depth),)
 
-    def _lost_claim(self, token: int | None) -> Claim | None:
+    def _lost_grant(self, token: int | None) -> UnreleasedGrant | None:
         """Return the grant with this token, or by default the caller's newest grant, if that was taken away."""
         if self._expiries is None:
             return None
         if token is not None:
             return self._expiries.expired(token)
-        return next(iter(self._expiries.late(current().owner, self._claims())), None)
+        return next(iter(self._expiries.late(current().owner, self._live_grants())), None)
 
     def _refuse_if_late(self, expiries: Expiries, token: int | None) -> None:
         """Raise GrantLost if a release is for a grant that was taken away."""
-        if (lost := self._lost_claim(token)) is not None:
+        if (lost := self._lost_grant(token)) is not None:
             expiries.forget(lost.number, 1)
             raise too_late("release", lost.why)
 
@@ -880,7 +880,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     def _check_owned(self, call: CallContext, what: str) -> None:
         if not self._lock._is_owned_by(call.owner):
-            lost = self._lock._lost_claim(None)
+            lost = self._lock._lost_grant(None)
             raise not_held(f"cannot {what} un-acquired lock") if lost is None else too_late("call", lost.why)
 
     def _notify_first(self) -> None:

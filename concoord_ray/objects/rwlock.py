@@ -22,7 +22,7 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import (
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Claim, Expiries, extend_callers, too_late
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extend_callers, too_late
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
@@ -143,8 +143,8 @@ class RWLock(ShippedPrimitive):
 
         If the calling thread or task has no grant, this applies to the grants of its process or Ray task.
         """
-        claims = (Claim(owner, hold.number) for owner, hold in self._holds.items())
-        return extend_callers(self._expiries, claims, seconds)
+        grants = (UnreleasedGrant(owner, hold.number) for owner, hold in self._holds.items())
+        return extend_callers(self._expiries, grants, seconds)
 
     @method
     @awaits_loss
@@ -239,7 +239,7 @@ class RWLock(ShippedPrimitive):
     def _expired_of(self, owner: Owner) -> int:
         """Return the number of the owner's newest grant that has expired and was not released, or 0."""
         late = () if self._expiries is None else self._expiries.late(owner, ())
-        return next((claim.number for claim in late if claim.owner == owner), 0)
+        return next((grant.number for grant in late if grant.owner == owner), 0)
 
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         call = current()

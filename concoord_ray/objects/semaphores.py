@@ -33,7 +33,7 @@ from concoord_ray.objects.bases import (
     Enterable,
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Claim, Expiries, extend_callers, too_late
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extend_callers, too_late
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
@@ -116,9 +116,9 @@ class Holdings:
         """Return whether a key selects any outstanding grant."""
         return key in self._by_key
 
-    def claims(self, scope: Scope) -> Iterator[Claim]:
+    def live_grants(self, scope: Scope) -> Iterator[UnreleasedGrant]:
         """Yield the outstanding grants of a scope."""
-        return (Claim(hold.owner, hold.number, hold.left) for hold in self._by_key.get((scope,), {}).values())
+        return (UnreleasedGrant(hold.owner, hold.number, hold.left) for hold in self._by_key.get((scope,), {}).values())
 
     def has(self, scope: Scope, amount: int) -> bool:
         """Return whether a scope holds at least this amount."""
@@ -294,7 +294,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         them are released.
         """
         n, call, expiries = at_least_one(n), current(), self._holdings.expiries
-        late = 0 if expiries is None else expiries.take_late(call.owner, self._holdings.claims(call.owner.scope), n)
+        late = (
+            0 if expiries is None else expiries.take_late(call.owner, self._holdings.live_grants(call.owner.scope), n)
+        )
         if n > late:
             self._release(call, n - late)
         if late:
@@ -307,7 +309,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         If the calling thread or task holds no permit, this applies to the permits of its process or Ray task. Raises
         GrantLost if the ``ttl`` is over or no permit is held, and RuntimeError if none has a ``ttl``. A retry is safe.
         """
-        return extend_callers(self._holdings.expiries, self._holdings.claims(current().owner.scope), seconds)
+        return extend_callers(self._holdings.expiries, self._holdings.live_grants(current().owner.scope), seconds)
 
     @method
     @awaits_loss
@@ -322,7 +324,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         Raises RuntimeError if the caller holds no permit.
         """
         owner, holdings = current().owner, self._holdings
-        if holdings.expiries is not None and holdings.expiries.late(owner, holdings.claims(owner.scope)):
+        if holdings.expiries is not None and holdings.expiries.late(owner, holdings.live_grants(owner.scope)):
             return True
         key = next((key for key in _keys(owner) if key and holdings.has_any(key)), None)
         if key is None:

@@ -106,7 +106,7 @@ class StoredLog:
         """
         directory = self._snapshots.directory
         try:
-            self._snapshots.claim_again()
+            self._snapshots.lock_again()
         except StorageError as error:
             if not self.fault:
                 logger.critical("%s was removed, and cannot be made again: %s", directory, error)

@@ -201,8 +201,8 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
         place = standing.after(place, step)
         yield (world := world.having(index, place=place))
         if isinstance(step, ClaimAfter):
-            is_claimed = seen is not None and seen.owner == place.run
-            if claimed := world if is_claimed else claim(world, index, step.after_link):
+            is_locked_here = seen is not None and seen.owner == place.run
+            if claimed := world if is_locked_here else claim(world, index, step.after_link):
                 yield claimed
                 yield claimed.having(index, place=place.as_owner(), is_ahead=True)
 

@@ -111,19 +111,19 @@ def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) 
     assert not chain.claim(RUN, None)
 
 
-@pytest.mark.parametrize("is_claimed", [False, True])
+@pytest.mark.parametrize("is_locked_here", [False, True])
 def test_a_deleted_archive_belongs_to_the_run_that_writes_first(
-    chain: Chain, is_claimed: bool, monkeypatch: pytest.MonkeyPatch
+    chain: Chain, is_locked_here: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = chain.end().link
     chain.bucket.delete([*map(key_of, range(1, 31)), *chain.snapshot_keys()])
-    if is_claimed:
+    if is_locked_here:
         monkeypatch.setattr(time, "time_ns", lambda: 1)  # The other run's clock is behind.
         assert chain.claim(OTHER, None)
     end = chain.append(replace(last, number=31), last)
-    assert end.link.owner == chain.end().link.owner == (OTHER if is_claimed else RUN)
-    assert is_claimed or not chain.claim(OTHER, None)
-    assert is_claimed or chain.append(replace(last, number=32), end.link).link.number == 32
+    assert end.link.owner == chain.end().link.owner == (OTHER if is_locked_here else RUN)
+    assert is_locked_here or not chain.claim(OTHER, None)
+    assert is_locked_here or chain.append(replace(last, number=32), end.link).link.number == 32
 
 
 def test_a_claim_fails_if_the_owner_has_written_since_and_is_safe_to_repeat(chain: Chain) -> None:

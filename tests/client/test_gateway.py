@@ -60,7 +60,7 @@ def test_a_result_reaches_early_late_and_repeated_tasks_until_its_ref_has_resolv
 def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
     async def main() -> None:
         one = gateway(CLIENT, OTHER)
-        claimed, unclaimed, orphan = [await collecting(one, key) for key in "abc"]
+        expected, unexpected, orphan = [await collecting(one, key) for key in "abc"]
         one.receive(CLIENT, [RefUpdate(["a"], [])])
         one.receive(OTHER, [RefUpdate(["c"], [])])
         one.disconnected(OTHER)
@@ -68,7 +68,7 @@ def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
         with pytest.raises(OutcomeUnknown):
             await orphan
         one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
-        assert [await claimed, await unclaimed] == [5, 5]
+        assert [await expected, await unexpected] == [5, 5]
 
     asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 

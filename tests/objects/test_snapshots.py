@@ -74,15 +74,15 @@ def _number(name: str, upto: int) -> Draw:
     return lambda rng: {name: rng.randint(1, upto)}
 
 
-def _claim(rng: random.Random) -> dict[str, Any]:
+def _acquire_arguments(rng: random.Random) -> dict[str, Any]:
     lingering = {"linger": rng.choice((0.1, 1.0)), "name": rng.choice(("one", "another", None))}
     return {**_limits(rng), **(lingering if rng.random() < 0.5 else {})}
 
 
 def _mutex(object_id: int) -> tuple[Use, ...]:
     return (
-        Use(object_id, "acquire", _claim, 3),
-        Use(object_id, "acquire_fenced", _claim, 2),
+        Use(object_id, "acquire", _acquire_arguments, 3),
+        Use(object_id, "acquire_fenced", _acquire_arguments, 2),
         Use(object_id, "release", often=4),
         Use(object_id, "release", _number("token", 20)),
         Use(object_id, "lost"),
@@ -149,7 +149,7 @@ FAMILIES = {
     "several locks": Family(
         ((objects.Lock,), (objects.RLock,), (objects.Lock,)),
         (
-            *(Use(at, "acquire", _claim) for at in (1, 2, 3)),
+            *(Use(at, "acquire", _acquire_arguments) for at in (1, 2, 3)),
             *(Use(at, "release") for at in (1, 2, 3)),
             *(Use(at, "acquire_all", _others, 2) for at in (1, 2, 3)),
             *(Use(at, "release_all", _others) for at in (1, 2, 3)),
