@@ -44,8 +44,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     run_id: str
     ensemble: str
     generation: int
-    #: The name of its data directories. Runs that go on from the same disks have the same history.
-    history: str
+    #: The name of its data directories. Runs that go on from the same disks have the same one.
+    data_name: str = msgspec.field(name="history")
     protocol: int
     python: str
     #: Its numeric settings that differ from the defaults. Non-numeric settings are left out: they may contain secrets.

@@ -19,7 +19,7 @@ clusters for a breach of these rules:
 - S3. The ensemble keeps its id, and so its sessions, only if the next run has every call that was acknowledged.
 - S4. Members that have served are removed only when their state is in the bucket.
 - S5. A cluster that may not own the archive never claims it.
-- S6. A cluster that has been a guest keeps history at least as long as the owner before it.
+- S6. A cluster that has been a guest keeps old states at least as long as the owner before it.
 - S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
 - S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
 """
@@ -314,8 +314,8 @@ def _shares_clients(place: Place, other: RunInfo) -> bool:
 
 def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
     """Return whether the members of a guest, which have their settings already, may serve after ``owner``."""
-    keeps_history = run.retention_s >= owner.retention_s
-    return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_history
+    keeps_as_long = run.retention_s >= owner.retention_s
+    return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_as_long
 
 
 def _is_reserved(place: Place, seen: Seen, release: ChainLink) -> bool:

@@ -107,7 +107,7 @@ class ChainWriter:
     def is_released(self) -> bool:
         """Whether this run's release is in the archive.
 
-        If another run has taken over, the release is inferred: a run with the same ensemble id but another history can
+        If another run has taken over, the release is inferred: a run with the same ensemble id but other disks can
         only have started from a release. If this run was still serving, that was the release of a run on a copy of its
         disks.
         """
@@ -115,7 +115,7 @@ class ChainWriter:
             return (
                 self.has_stopped
                 and other.owner.ensemble == self._run.ensemble
-                and other.owner.history != self._run.history
+                and other.owner.data_name != self._run.data_name
             )
         return self.last is not None and self.last.kind is LinkKind.RELEASE
 

@@ -203,14 +203,14 @@ def _plan_of(
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
-        text = "%r keeps its history for %g s as the archive's owner does, and not only for the %g s given here"
+        text = "%r keeps old states for %g s as the archive's owner does, and not only for the %g s given here"
         logger.warning(text, name, step.least_retention_s, config.archive_retention_s)
         config = replace(config, archive_retention_s=step.least_retention_s)
     new_id = uuid.uuid4().hex
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
     run_id = records.new_run_id()
-    history = f"{ensemble}.{run_id}" if step.ensemble else ""
-    return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, history, cluster)
+    data_name = f"{ensemble}.{run_id}" if step.ensemble else ""
+    return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, data_name, cluster)
 
 
 def _join(chain: Chain, link: ChainLink, part: Standing) -> bytes:

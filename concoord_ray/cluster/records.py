@@ -86,7 +86,7 @@ class Plan(msgspec.Struct, frozen=True):
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
     #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
-    history: str = ""
+    data_name: str = msgspec.field(default="", name="history")
     #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
     first_run_id: str = ""
 
@@ -100,7 +100,7 @@ class Plan(msgspec.Struct, frozen=True):
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
         identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
-        return cls(*identity, replaced=boot.replaced, history=boot.history, first_run_id=boot.first_run_id)
+        return cls(*identity, replaced=boot.replaced, data_name=boot.data_name, first_run_id=boot.first_run_id)
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the arguments with which a member's process is started."""
@@ -115,7 +115,7 @@ class Plan(msgspec.Struct, frozen=True):
             self.generation,
             self.run_id,
             self.replaced,
-            self.history,
+            self.data_name,
             self.first_run_id,
         )
 

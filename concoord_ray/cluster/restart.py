@@ -87,7 +87,7 @@ NO_SNAPSHOT = -1
 class NodeData(msgspec.Struct, frozen=True):
     """The data of one ensemble on one node."""
 
-    #: The name of the ensemble's directory: the ensemble's id, or its ``Plan.history``.
+    #: The name of the ensemble's directory: the ensemble's id, or its ``Plan.data_name``.
     ensemble: str
     #: The votes of each acceptor, by index; None for an acceptor whose data are damaged, or open in another process.
     acceptors: dict[int, Votes | None]
@@ -141,7 +141,7 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
     Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
-    last link of the ensemble's archive. If it is given, data count only if they belong to the history of that link's
+    last link of the ensemble's archive. If it is given, data count only if they are in the directories of that link's
     run, and reach at least the slot at which the archive ends.
 
     Raises ConfigurationError:
@@ -155,16 +155,16 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
     patient_until_s = min(until_s, time.monotonic() + _IN_USE_PATIENCE_S)
     told: set[str] = set()
     seen = checked = DiskScan([], {})
-    history = "" if archived is None else archived.owner.history
+    data_name = "" if archived is None else archived.owner.data_name
     newest = -1  # The highest generation that any scan has found.
     while records.find_plan(name) is None:
-        found = _ask_nodes(storage, name, history=history)
+        found = _ask_nodes(storage, name, data_name=data_name)
         run, lack = judge(storage, name, found.finds)
         newest = max(newest, -1 if run is None else run.plan.generation)
         is_waiting = bool(found.in_use) and time.monotonic() < patient_until_s
         if run is not None and not lack and not is_waiting:
             if found != seen or checked.silent:
-                seen, checked = found, _ask_nodes(storage, name, _READING_PATIENCE_S, history=history)
+                seen, checked = found, _ask_nodes(storage, name, _READING_PATIENCE_S, data_name=data_name)
             found = checked
             run, lack = judge(storage, name, found.finds)
         for fault in sorted({*found.faults.values()} - told):
@@ -257,7 +257,7 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     size, nodes, missing = put_together([manifest.view], [each for each in finds if each[1].ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, manifest.ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
-    plan = plan if ensemble == manifest.ensemble else msgspec.structs.replace(plan, history=ensemble)
+    plan = plan if ensemble == manifest.ensemble else msgspec.structs.replace(plan, data_name=ensemble)
     has_ended = _views([manifest.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
     run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view, has_ended=has_ended)
     return run, lack or missing
@@ -413,8 +413,8 @@ def find_homes(plan: Plan, layout: Layout) -> dict[int, str]:
 
     The result maps each such member index to the id of that node.
     """
-    history = plan.history or plan.ensemble
-    finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S, history=history).finds
+    data_name = plan.data_name or plan.ensemble
+    finds = _ask_nodes(plan.config.storage, plan.name, timeout_s=_REPAIR_TIMEOUT_S, data_name=data_name).finds
     reports = actors.describe(plan, layout.members(plan.config)).reports.values()
     if any(report.is_leader for report in reports):
         return {}
@@ -541,7 +541,7 @@ def count_nodes(nodes: list[str]) -> int:
 
 
 def _ask_nodes(
-    storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, history: str = ""
+    storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, data_name: str = ""
 ) -> DiskScan:
     alive = alive_nodes()
     asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
@@ -550,21 +550,22 @@ def _ask_nodes(
     finds = [(node, data) for node in sorted(found) for data in found[node]]
     able = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
-        usable(finds, able, history), {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent}
+        usable(finds, able, data_name),
+        {f"{node} ({alive[node]['NodeManagerAddress']})": silent[node] for node in silent},
     )
 
 
-def usable(finds: Finds, able: Collection[str], history: str = "") -> Finds:
+def usable(finds: Finds, able: Collection[str], data_name: str = "") -> Finds:
     """Return the scan results that a restart can use. Results from ``able`` nodes, which can run members, come first.
 
     Ensembles that a recovery has replaced are left out. So are data on other nodes that equal the data on an ``able``
-    node, which happens when nodes share a disk. If a ``history`` is given, all other data are left out too.
+    node, which happens when nodes share a disk. If a ``data_name`` is given, all other data are left out too.
     """
     manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
     latest = max((manifest.generation for manifest in manifests.values()), default=0)
     past = {ensemble for ensemble, manifest in manifests.items() if manifest.generation < latest}
     past.update(ensemble for manifest in manifests.values() for ensemble in manifest.replaced)
-    finds = [(node, data) for node, data in finds if data.ensemble not in past and history in ("", data.ensemble)]
+    finds = [(node, data) for node, data in finds if data.ensemble not in past and data_name in ("", data.ensemble)]
     first = [(node, data) for node, data in finds if node in able]
     held = [data for _, data in first]
     return first + [(node, data) for node, data in finds if node not in able and data not in held]

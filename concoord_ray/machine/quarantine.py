@@ -488,7 +488,7 @@ def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, 
     as it does.
 
     If the command at fault is a ``Create``, it constructs the new class instead of the faulty one. If it is a
-    ``Create`` or an ``Upgrade``, its class is added to the object's ``history``, so that a replayed upgrade to the
+    ``Create`` or an ``Upgrade``, its class is added to the object's ``past_classes``, so that a replayed upgrade to the
     faulty class does nothing.
     """
     state, remaining = temporary.state, iter(batches)
@@ -513,7 +513,7 @@ def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, 
     if (error := objects.upgrade(temporary.own_context(), records, upgrade)) is not None:
         raise _UpgradeRaised(error)
     if isinstance(faulty, (Create, Upgrade)):
-        record.history += ((faulty.about.class_id, ""),)
+        record.past_classes += ((faulty.about.class_id, ""),)
     for member in (member for group in dict.fromkeys(each.group for each in records) for member in group.objects):
         state.unreadable.pop(member, None)
     yield from remaining

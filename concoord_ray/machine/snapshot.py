@@ -64,7 +64,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     version: int
     #: None if the object is deleted.
     code: bytes | None = None
-    history: tuple[tuple[bytes, str], ...] = ()
+    past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
     family: int = 0
@@ -264,7 +264,7 @@ class _Draft:
         """Return the entry in the snapshot's core for a group that was passed to ``add``. Call this after ``codes``."""
         objects = [self._object(each.info) for each in group.deleted.values()]
         objects += (
-            self._object(each.info, each.code.id, each.history, each.timer_failure, each.suspension)
+            self._object(each.info, each.code.id, each.past_classes, each.timer_failure, each.suspension)
             for each in group.objects.values()
         )
         codes, frozen, size_bytes = [code.id for code in group.codes], self._frozen.get(group), len(self.data[group])
@@ -342,7 +342,11 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
             group.deleted[each.id] = Deleted.of(info)
         else:
             record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.history, record.timer_failure, record.suspension = each.history, each.timer_failure, each.suspension
+            record.past_classes, record.timer_failure, record.suspension = (
+                each.past_classes,
+                each.timer_failure,
+                each.suspension,
+            )
     return group
 
 

@@ -44,7 +44,7 @@ _REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
 
 def run_info(boot: Boot) -> RunInfo:
     """Return the description of this run that each of its links carries as ``owner``."""
-    identity = boot.run_id, boot.ensemble, boot.generation, boot.history or boot.ensemble
+    identity = boot.run_id, boot.ensemble, boot.generation, boot.data_name or boot.ensemble
     secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
     return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config), secret_id)
 
@@ -57,9 +57,9 @@ def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
 
 def _delete_released_data(boot: Boot) -> None:
     """Delete the data directories of earlier runs with the same ensemble id. The archive has all of their state."""
-    for history in boot.replaced:
-        if history.partition(".")[0] == boot.ensemble:  # Members that share a disk delete the same files at once.
-            shutil.rmtree(directory_of(boot.config.storage, boot.name, history), ignore_errors=True)
+    for data_name in boot.replaced:
+        if data_name.partition(".")[0] == boot.ensemble:  # Members that share a disk delete the same files at once.
+            shutil.rmtree(directory_of(boot.config.storage, boot.name, data_name), ignore_errors=True)
 
 
 class Archiver:
@@ -86,7 +86,7 @@ class Archiver:
         #: When the archive was last known to lack nothing.
         self._complete_at_s = time.monotonic()
         service.replica.truncation.archive_slot = 0
-        if boot.config.storage and boot.history:
+        if boot.config.storage and boot.data_name:
             self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
 
     def tick(self, now_s: float) -> None:

@@ -45,8 +45,8 @@ class Boot(msgspec.Struct, frozen=True):
     run_id: str = ""
     #: The ids of the ensembles that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
-    #: The name of the data directories, if that is not the ensemble's id (``Plan.history``).
-    history: str = ""
+    #: The name of the data directories, if that is not the ensemble's id (``Plan.data_name``).
+    data_name: str = msgspec.field(default="", name="history")
     #: The first of the runs that have followed one another in this cluster (``Plan.first_run_id``).
     first_run_id: str = ""
 
@@ -58,7 +58,7 @@ class Boot(msgspec.Struct, frozen=True):
         from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
 
         if self.config.storage:
-            folder = directory_of(self.config.storage, self.name, self.history or self.ensemble)
+            folder = directory_of(self.config.storage, self.name, self.data_name or self.ensemble)
             return folder / f"{self.role}-{self.index}"
         if not scratch:
             raise ValueError(f"{self!r} has no directory for its data: give storage=, or ProcessInfo.scratch.")

@@ -202,7 +202,7 @@ class Record:
     instance: Any = None
     guards: GuardQueue = field(default_factory=GuardQueue)
     #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
-    history: tuple[tuple[bytes, str], ...] = ()
+    past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
 

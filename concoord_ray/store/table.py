@@ -170,7 +170,10 @@ class ObjectTable:
         matches any module, because other processes import a script under the name of its file.
         """
         record = self._objects[self._names[name]]
-        for full_name in (record.code.stored.full_name, *(full_name for _, full_name in record.history if full_name)):
+        for full_name in (
+            record.code.stored.full_name,
+            *(full_name for _, full_name in record.past_classes if full_name),
+        ):
             module, _, qualname = full_name.partition(":")
             asked = origin.removesuffix(f".{qualname}")
             if not origin or (asked != origin and (module == asked or "__main__" in (module, asked))):
@@ -438,7 +441,7 @@ class ObjectTable:
             group = Group({}, {}, tuple(map(self.library.retain, family.group.codes)), family.group.installed)
         name = keyed_name(family.info.name, subscript)
         info = msgspec.structs.replace(family.info, object_id=object_id, name=name, subscript=subscript)
-        return self._enter(Record(info, family.code, group, history=family.history))
+        return self._enter(Record(info, family.code, group, past_classes=family.past_classes))
 
     # Guards.
 

@@ -51,7 +51,7 @@ def is_known(record: Record, command: Upgrade) -> bool:
 
     The result is always False for a forced upgrade.
     """
-    known = {record.info.about.class_id, *(class_id for class_id, _ in record.history)}
+    known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
     return not command.force and known.issuperset((command.about.class_id, *command.classes))
 
 
@@ -148,12 +148,12 @@ def _migrated(
 
 
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
-    """Give an object the ``info`` and ``history`` that it has after an upgrade to ``code``."""
+    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``code``."""
     before = record.info.about
     is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
     version = record.info.version + (_migrates(record, command) or not is_same)
-    history = [(before.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
-    record.history = tuple(dict.fromkeys((*record.history, *history)))
+    past_classes = [(before.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
+    record.past_classes = tuple(dict.fromkeys((*record.past_classes, *past_classes)))
     methods, about = code.interface_of(command.methods, command.about)
     record.info = msgspec.structs.replace(
         record.info, class_name=command.class_name, methods=methods, about=about, version=version

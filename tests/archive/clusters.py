@@ -61,7 +61,7 @@ class Cluster(NamedTuple):
     is_ahead: bool = False
     is_over: bool = False
     was_guest: bool = False
-    #: The history that its disks have, as a copy of another cluster's volumes.
+    #: The run whose data its disks have, as a copy of another cluster's volumes.
     disks: Run | None = None
     n_runs: int = 0
 
@@ -123,7 +123,7 @@ class Look:
 
     @property
     def has_disks(self) -> bool:
-        return bool(self._own.disks and self.last and self._own.disks.history == self.last.owner.history)
+        return bool(self._own.disks and self.last and self._own.disks.data_name == self.last.owner.data_name)
 
     @property
     def writing(self) -> Writing:
@@ -148,9 +148,9 @@ def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> Worl
     name, old = f"{place.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else place.run
     secret = {Secret.NEW: name, Secret.KEPT: old and old.secret_id, Secret.ASKED: last and last.owner.secret_id}
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
-    history = old.history if old and step.source is Source.DISKS else name
+    data_name = old.data_name if old and step.source is Source.DISKS else name
     keeps_s = max(place.run.retention_s if place.run else own.retention_s, step.least_retention_s)
-    run = Run(name, ensemble, step.above_generation + 1, history, 0, "", (), secret[step.secret] or "", keeps_s)
+    run = Run(name, ensemble, step.above_generation + 1, data_name, 0, "", (), secret[step.secret] or "", keeps_s)
     if place.run and own.was_guest and not world.has_failed:
         check((run.ensemble, run.secret_id) == (place.run.ensemble, place.run.secret_id), "S7: sessions end")
     if step.standing is Standing.CLAIMING and last and step.source is not Source.RECOVERY:
@@ -175,7 +175,7 @@ def claim(world: World, index: int, after_link: int) -> World | None:
         check(last.kind is LinkKind.RELEASE or world.is_silent or is_own, "S1: an owner is deposed")
         check(place.run.generation > last.owner.generation, "S2: the generation does not rise")
         is_kept = not own.was_guest or place.wish is Wish.RECOVER or place.run.retention_s >= last.owner.retention_s
-        check(is_kept, "S6: a guest shortens the history")
+        check(is_kept, "S6: a guest shortens the retention")
         lacks = last.owner.ensemble in world.lossy or any(
             each.is_ahead and run_id(each) == last.owner.run_id for each in world.clusters
         )

@@ -63,7 +63,9 @@ def test_judge_prefers_a_recovered_ensemble_to_its_source(disk: Disk, tmp_path: 
     assert (found.plan.ensemble, found.plan.generation) == (OTHER, 1_700_000_000)
 
 
-def test_the_history_of_an_archive_is_not_usable_once_a_recovery_has_replaced_it(disk: Disk, tmp_path: Path) -> None:
+def test_the_disks_of_an_archives_run_are_not_usable_once_a_recovery_has_replaced_it(
+    disk: Disk, tmp_path: Path
+) -> None:
     assert usable(finds(disk), {"node"}, ENSEMBLE)
     assert not usable(finds(disk), {"node"}, OTHER)
     Disk(tmp_path, OTHER, generation=1_700_000_000).vote(0, FIRST)
@@ -166,7 +168,7 @@ class Scans:
         self.readings = 0
         self._read: Finds = []
 
-    def ask(self, storage: str, name: str, patience_s: float = 0.0, history: str = "") -> DiskScan:
+    def ask(self, storage: str, name: str, patience_s: float = 0.0, data_name: str = "") -> DiskScan:
         if patience_s:
             self.readings += 1
             return DiskScan(self._read, {})
@@ -268,8 +270,8 @@ def test_acceptors_return_to_their_data_if_there_is_no_majority_without(disk: Di
 
 
 def test_acceptors_of_a_run_from_an_archive_return_to_their_data(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = Plan(NAME, ENSEMBLE, b"", Config(storage=str(disk.root)), history=f"{ENSEMBLE}.run")
-    (disk.root / NAME / ENSEMBLE).rename(disk.root / NAME / plan.history)
+    plan = Plan(NAME, ENSEMBLE, b"", Config(storage=str(disk.root)), data_name=f"{ENSEMBLE}.run")
+    (disk.root / NAME / ENSEMBLE).rename(disk.root / NAME / plan.data_name)
     monkeypatch.setattr(restart, "_ask_nodes", lambda *_, **__: DiskScan(finds(disk), {}))
     monkeypatch.setattr(actors, "describe", lambda *_: SimpleNamespace(reports={}))
     assert find_homes(plan, Layout(Size(3, 3), AWAY)) == dict.fromkeys(AWAY, "node")

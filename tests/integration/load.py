@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from tests.integration.waiting import until
-from tests.sim.history import History, Operation
+from tests.sim.call_history import CallHistory, Operation
 
 DIRECT_THREADS = 2
 AIO_TASKS = 4
@@ -30,7 +30,7 @@ class Load:
         self.increments = 0
         self._counter = counter
         self._name = name
-        self._history = History()
+        self._history = CallHistory()
         self._answered: Counter[str] = Counter()
         self._lock = threading.Lock()
 

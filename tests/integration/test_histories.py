@@ -21,7 +21,7 @@ from concoord_ray import Handle
 from concoord_ray.testing import Faults
 from tests.integration.waiting import until
 from tests.sim import models
-from tests.sim.history import History
+from tests.sim.call_history import CallHistory
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Model
 
@@ -36,7 +36,7 @@ class Recorder:
     """Acquires and releases of one object, each worker by a path of its own."""
 
     def __init__(self, handle: Handle[Any], name: str) -> None:
-        self.history = History()
+        self.history = CallHistory()
         self.rounds = 0
         self._handle = handle
         self._name = name

@@ -72,7 +72,7 @@ class Archived:
 
     def take_over(self) -> RunInfo:
         """Claim the archive for another run."""
-        other = replace(self.last().owner, run_id="other", ensemble="other", history="other")
+        other = replace(self.last().owner, run_id="other", ensemble="other", data_name="other")
         until(lambda: self.chain.claim(other, self.last()))
         return other
 
@@ -316,7 +316,7 @@ def test_a_run_saves_its_state_if_its_archive_was_deleted_and_begun_anew(archive
     archived.add(5)
     archived.await_report(lambda report: report.snapshot_slot > 0)
     archived.flush()
-    other = replace(archived.last().owner, run_id="other", ensemble="other", history="other")
+    other = replace(archived.last().owner, run_id="other", ensemble="other", data_name="other")
     with archived.ensemble.paused():
         (archived.directory / archived.ensemble.name).rename(archived.directory / "deleted")
         assert archived.chain.claim(other, None)

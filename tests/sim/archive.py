@@ -281,7 +281,7 @@ class ArchivedStack(FullStack):
             ensemble = ENSEMBLE if is_released else _RIVAL
             seed = encode_header(SnapshotHeader(ensemble, last.next_slot))
             await asyncio.sleep(self._archive_rng.uniform(0, 0.5))  # Its members start.
-            run = replace(self._run, run_id=_RIVAL, ensemble=ensemble, history=_RIVAL)
+            run = replace(self._run, run_id=_RIVAL, ensemble=ensemble, data_name=_RIVAL)
             with contextlib.suppress(StorageCorrupt):  # Retention has deleted that link meanwhile.
                 if self._chain.claim(run, last, (), seed):
                     self.watch.counts["takeovers"] += 1

@@ -29,7 +29,7 @@ class SimulatedExecutor:
         self.is_open = True
         self._receiver = receiver
         self._process = Process.current
-        self._history: list[ExecutorRequest] = []
+        self._requests_so_far: list[ExecutorRequest] = []
         self._handler: RequestHandler | None = None
         self._parent: SimulatedExecutor | None = None
         self._position = _IDLE
@@ -41,7 +41,7 @@ class SimulatedExecutor:
 
     def fork(self) -> SimulatedExecutor:
         copy = SimulatedExecutor(self._receiver)
-        copy._boot, copy._history, copy._parent = self._boot, self._history.copy(), self
+        copy._boot, copy._requests_so_far, copy._parent = self._boot, self._requests_so_far.copy(), self
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
@@ -85,7 +85,7 @@ class SimulatedExecutor:
     def _own_handler(self) -> RequestHandler:
         if self._handler is None:
             self._handler = RequestHandler(self._boot.ensemble, self._boot.config)
-            for request in self._history:
+            for request in self._requests_so_far:
                 self._handler.handle(request, lambda _: None)
             self._process.executor = self._handler.machine
             self._process.executor.is_watched = True
@@ -99,7 +99,7 @@ class SimulatedExecutor:
             return
         handler = self._own_handler()
         responses: list[ExecutorResponse] = []
-        self._history += requests
+        self._requests_so_far += requests
         SimulatedExecutor.running = self
         for request in requests:
             handler.handle(request, responses.append)

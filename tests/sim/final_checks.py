@@ -9,7 +9,7 @@ from itertools import pairwise
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.reports import Inspection
 from tests.sim import models
-from tests.sim.history import Operation, Raised
+from tests.sim.call_history import Operation, Raised
 from tests.sim.invariants import Broken, Watch
 from tests.sim.linearizability import Undecided, check
 from tests.sim.locks_workload import LATCH

@@ -316,8 +316,8 @@ class TruncatedIsApplied:
             raise Broken(self, f"{by} dropped the slots below {truncated.below}, and the replicas are at {reached}")
 
 
-class HistoryIsOnDisk:
-    """All members may crash at once: no step destroys the last copy of the history.
+class StateIsOnDisk:
+    """All members may crash at once: no step destroys the last copy of the state.
 
     The log is dropped, the next view change begins and removed members are ended only once snapshots on disk cover what
     was before. A disk that has held a snapshot counts, even if it was lost since: that is a failure outside the
@@ -519,7 +519,7 @@ class Watch:
         self.execution = SameExecution()
         self.order = GapFree()
         self.truncation = TruncatedIsApplied(self.epochs)
-        self.disks = HistoryIsOnDisk(self.epochs)
+        self.disks = StateIsOnDisk(self.epochs)
         self.once = ExactlyOnce()
         self.grants = GrantsOnlyToWaiters()
         self.compared = ComparedInTime()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, CallKey
 from tests.sim.bugs_workload import Buggy, BugScripts
-from tests.sim.history import Raised
+from tests.sim.call_history import Raised
 from tests.sim.workload import Ask, Script
 
 

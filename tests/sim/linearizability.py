@@ -25,7 +25,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from tests.sim.history import Operation
+from tests.sim.call_history import Operation
 from tests.sim.models import Model, State
 
 _END = -1

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from tests.sim.history import UNKNOWN, Operation, Raised
+from tests.sim.call_history import UNKNOWN, Operation, Raised
 
 State = Hashable
 Hopeless = Callable[[Any, Operation], bool]

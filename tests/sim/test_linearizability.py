@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim.history import UNKNOWN, History, Operation, Raised
+from tests.sim.call_history import UNKNOWN, CallHistory, Operation, Raised
 from tests.sim.linearizability import Undecided, assert_linearizable, check, linearize
 from tests.sim.models import Counter, Model, Mutex, Register, Semaphore, State, UnknownOperation
 
@@ -417,7 +417,7 @@ def test_the_search_stays_small_with_many_unanswered_calls() -> None:
 
 
 def test_a_history_never_records_sequential_calls_as_concurrent() -> None:
-    history = History()
+    history = CallHistory()
     first = history.invoke(1, "x", "write", [1], at_ns=5)
     history.returned(first, None, at_ns=5)
     second = history.invoke(1, "x", "read", [], at_ns=5)
@@ -429,7 +429,7 @@ def test_a_history_never_records_sequential_calls_as_concurrent() -> None:
 
 
 def test_a_history_keeps_unanswered_calls_open_and_removes_dropped_ones() -> None:
-    history = History()
+    history = CallHistory()
     history.invoke(1, "x", "write", [1], at_ns=0)
     history.dropped(history.invoke(2, "x", "write", [2], at_ns=1))
     raised = history.invoke(3, "x", "release", [], at_ns=2)

@@ -12,7 +12,7 @@ from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import when
 from tests.objects.counted import Signals
-from tests.sim.history import Raised
+from tests.sim.call_history import Raised
 from tests.sim.invariants import Broken
 from tests.sim.work_queue_workload import QuickQueue
 from tests.sim.workload import PERMITS, Ask, EndSession, Lost, Script, Scripts, Sleep

@@ -29,9 +29,9 @@ from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, Command, Create, Delete, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.runtime.methods import method_flags
+from tests.sim.call_history import UNKNOWN, CallHistory, Operation, Raised
 from tests.sim.clients import ClientProcess, SimulatedCall
 from tests.sim.clock import Scheduler
-from tests.sim.history import UNKNOWN, History, Operation, Raised
 from tests.sim.register import Clock, Register
 
 PERMITS = 2
@@ -126,7 +126,7 @@ class Acquisition:
 class Record:
     """The calls that clients made, and their results."""
 
-    history: History = field(default_factory=History)
+    history: CallHistory = field(default_factory=CallHistory)
     acquisitions: dict[str, Acquisition] = field(default_factory=dict)
     #: Wall times from the ensemble, each with the lowest replica's clock at the call, the highest at the answer,
     #: and the operation. Calls during which a clock was set are left out.

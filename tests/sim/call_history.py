@@ -53,7 +53,7 @@ class Operation:
         return replace(self, returned_ns=None, result=UNKNOWN)
 
 
-class History:
+class CallHistory:
     """Records the calls of one observer, in the order in which it saw them.
 
     Times of one recorder strictly increase, even where its clock stands still: two events that it saw in sequence are
